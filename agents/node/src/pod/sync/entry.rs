@@ -7,6 +7,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_control::meta;
 
 use super::observe::Fingerprint;
+use crate::devices::PodDevices;
 use crate::eviction::rank::NODE_PRESSURE_PREFIX;
 use crate::pod::fencing::PodLease;
 use crate::pod::lifecycle::admission::has_bypassed_scheduler;
@@ -33,6 +34,8 @@ pub(super) struct PodEntry {
     pub(super) observed: Arc<ObservedPod>,
     /// A summary of `observed`, to compare with relist results.
     pub(super) fingerprint: Fingerprint,
+    /// The pod's devices at the last query.
+    pub(super) devices: PodDevices,
     pub(super) state: PodState,
     /// The fencing lease, if the pod must never run twice.
     pub(super) lease: PodLease,
@@ -111,6 +114,7 @@ impl PodEntry {
             pod: Arc::new(pod),
             observed: Arc::default(),
             fingerprint: Fingerprint::new(),
+            devices: PodDevices::default(),
             lease: PodLease::default(),
             state: PodState {
                 start_time_ms,

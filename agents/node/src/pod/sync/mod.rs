@@ -52,6 +52,7 @@ use super::lifecycle::step::Step;
 use super::lifecycle::{decide, removed};
 use super::static_pods::mirror::{MirrorPod, StaticPodState};
 use crate::context::NodeContext;
+use crate::devices::PodDevices;
 use crate::metrics::{METRICS, timed};
 use crate::pod_spec::resources::pod_resources;
 use crate::pod_spec::{find_container, is_static_pod_uid, spec};
@@ -114,6 +115,7 @@ pub struct PodObservation {
     uid: String,
     seq: u64,
     result: Option<(ObservedPod, Fingerprint)>,
+    devices: PodDevices,
 }
 
 /// The state of the sync loop.
@@ -353,6 +355,7 @@ impl SyncLoop {
         let previous = Arc::clone(&entry.observed);
         let uid = uid.to_owned();
         let seq = entry.observe_seq;
+        let pod = Arc::clone(&entry.pod);
         self.ctx.env.spawn(
             "node observation",
             Box::pin(async move {
@@ -370,8 +373,17 @@ impl SyncLoop {
                     // The loop retries when it receives the failure, so delay it.
                     ctx.env.sleep(Duration::from_millis(500)).await;
                 }
+                let mut devices = PodDevices::default();
+                if ctx.runtime.needs_volumes() {
+                    devices = PodDevices::load(&ctx.root_dir, &pod).await;
+                }
                 let _ = inputs
-                    .send(SyncInput::PodObserved(PodObservation { uid, seq, result }))
+                    .send(SyncInput::PodObserved(PodObservation {
+                        uid,
+                        seq,
+                        result,
+                        devices,
+                    }))
                     .await;
             }),
         );
@@ -399,6 +411,7 @@ impl SyncLoop {
         entry.state.needs_admission &= observed.sandboxes.is_empty();
         entry.observed = Arc::new(observed);
         entry.fingerprint = fingerprint;
+        entry.devices = observation.devices;
         entry.is_observed = true;
         entry.dirty = true;
     }
@@ -407,6 +420,10 @@ impl SyncLoop {
         let now = self.now();
         self.relist_in_flight = false;
         self.next_relist_ms = now + self.relist_interval_ms;
+        let time = self.ctx.env.now_mono();
+        for e in self.pods.values_mut() {
+            e.dirty |= e.devices.has_changed(&e.pod, &self.ctx.devices, time);
+        }
         let Some(runtime_pods) = result.0 else { return };
         self.has_relisted = true;
         let empty = Fingerprint::new();

@@ -39,8 +39,12 @@ impl SyncLoop {
             ips: &self.ctx.host_ips,
             wall_offset_ms: self.clock.wall_offset_ms(),
         };
-        let new_status =
+        let mut new_status =
             generate_pod_status(&entry.pod, &entry.observed, &entry.state, &node_inputs, now);
+        let time = self.ctx.env.now_mono();
+        entry
+            .devices
+            .add_health(&mut new_status, &entry.pod, &self.ctx.devices, time);
         // Mutant M69: the node reports that a deleted pod has finished while its containers still
         // run.
         let finished = is_deleted(&entry.pod) && mutant!("M69", entry.state.cleaned_up, true);

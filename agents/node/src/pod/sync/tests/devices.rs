@@ -44,3 +44,22 @@ async fn sandbox_waits_for_the_devices_of_its_containers() {
     );
     assert!(ctx.runtime.list_sandboxes(None).await.unwrap().is_empty());
 }
+
+#[tokio::test]
+async fn container_status_lists_its_devices() {
+    let fixture = Fixture::new().await;
+    fixture.runtime.require_volumes();
+    let saved = json!([
+        {"container": "c", "resource": "a.io/vf", "ids": ["b"], "sandbox": "", "needs": []},
+    ]);
+    checkpoint::write(&fixture.dir.path().join("pods/p/devices.json"), &saved).unwrap();
+    let container = json!({"name": "c", "image": "x:1", "resources": {"limits": {"a.io/vf": "1"}}});
+    fixture.add_pod("p", json!({"containers": [container]}), json!({}));
+    let health = json!({"resourceID": "b", "health": "Unknown"});
+    fixture
+        .wait_until("the device is listed", |server| {
+            server.state().pods["p"]["status"]["containerStatuses"][0]["allocatedResourcesStatus"]
+                == json!([{"name": "a.io/vf", "resources": [health]}])
+        })
+        .await;
+}
