@@ -43,18 +43,16 @@ fn agent_address(node: &Node) -> Option<SocketAddr> {
         .address
         .parse()
         .ok()?;
-    Some(SocketAddr::new(
-        ip,
-        u16::try_from(
-            status
-                .daemon_endpoints
-                .as_ref()?
-                .kubelet_endpoint
-                .as_ref()?
-                .port,
-        )
-        .ok()?,
-    ))
+    let endpoint = status
+        .daemon_endpoints
+        .as_ref()?
+        .kubelet_endpoint
+        .as_ref()?;
+    // The API shows port 0 for an agent that has reported none.
+    let port = u16::try_from(endpoint.port)
+        .ok()
+        .filter(|port| *port != 0)?;
+    Some(SocketAddr::new(ip, port))
 }
 
 /// Makes a call. `failures` selects the node, so that each retry uses the next of the call's nodes.
@@ -79,13 +77,13 @@ pub(super) async fn call_driver(
     let agent = caches
         .state()
         .node(node)
-        .and_then(|node| agent_address(node));
-    let api = caches.api.for_node_endpoints(
-        agent
-            .iter()
-            .map(|agent| format!("https://{agent}"))
-            .collect(),
-    );
+        .and_then(|node| agent_address(node))
+        .ok_or_else(|| {
+            DriverError::OutcomeUnknown(with_context("the Node has no InternalIP or agent port"))
+        })?;
+    let api = caches
+        .api
+        .for_node_endpoints(vec![format!("https://{agent}")]);
     let (_, channel) = build_channels(&api)
         .map_err(|e| DriverError::OutcomeUnknown(with_context(&e.to_string())))?
         .remove(0);
@@ -292,5 +290,22 @@ impl DriverClient<'_> {
                 .collect(),
             node_expansion_required: false,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_with_port_zero_has_no_agent_address() {
+        for (port, expected) in [(0, None), (10250, Some(10250))] {
+            let node = serde_json::json!({"status": {
+                "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
+                "daemonEndpoints": {"kubeletEndpoint": {"Port": port}},
+            }});
+            let address = agent_address(&serde_json::from_value(node).unwrap());
+            assert_eq!(address.map(|address| address.port()), expected);
+        }
     }
 }
