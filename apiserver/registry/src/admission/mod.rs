@@ -13,7 +13,7 @@
 //! - [`pod_security`]: the Pod Security Standards.
 //! - [`limit_ranger`], [`quota`]: LimitRanges and ResourceQuotas.
 //! - [`default_class`]: the default StorageClass and IngressClass.
-//! - [`storage_protection`]: the finalizers of PVs and PVCs.
+//! - [`storage_protection`]: the finalizers of PVs, PVCs and VolumeAttributesClasses.
 //! - `dra_admin_access`: admin access to devices.
 //! - [`service`], [`cluster_ip`], `ip_families`: allocation of cluster IPs and node ports.
 //! - [`optional`]: the plugins that are off by default.
@@ -217,6 +217,10 @@ pub fn admit_create(
         }
         ("", "PersistentVolume") => {
             storage_protection::add_protection_finalizer(obj, "kubernetes.io/pv-protection");
+            Ok(())
+        }
+        ("storage.k8s.io", "VolumeAttributesClass") => {
+            storage_protection::add_protection_finalizer(obj, "kubernetes.io/vac-protection");
             Ok(())
         }
         ("networking.k8s.io", "Ingress") => {

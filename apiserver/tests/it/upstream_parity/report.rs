@@ -28,7 +28,6 @@ const KNOWN_DIFFERENCES: &[&str] = &[
     // Kontiki sets the condition of a local APIService after the create.
     "APIService.status.conditions is null",
     // See docs/limits.md.
-    "VolumeAttributesClass.metadata.finalizers is null",
     "autoscaling.alpha.kubernetes.io/current-metrics",
     // Kubernetes 1.34 lacks these fields and checks.
     "HorizontalPodAutoscaler.metadata.generation",
