@@ -392,3 +392,42 @@ fn pod_learns_why_its_ephemeral_pvc_is_refused() {
         1
     );
 }
+
+#[test]
+fn pvc_learns_why_its_volume_cannot_be_provisioned() {
+    let mut c = cluster_with_storage(1);
+    let pvc = json!({
+        "metadata": {"annotations": {"volume.kubernetes.io/selected-node": "n0"}},
+        "spec": {"storageClassName": "local"},
+    });
+    c.apply(new_pvc("c", pvc));
+    let plan = binder::reconcile(&Input {
+        key: &ObjectKey::new("d", "c"),
+        state: &c.state,
+        now: c.now,
+        failure: Some(&PlanFailure {
+            code: kontiki_base::Code::Forbidden,
+            message: "denied".into(),
+            object: ObjectKey::new("", "pv"),
+            verb: kontiki_control::plan::Verb::Create,
+        }),
+    });
+    for action in plan
+        .actions
+        .iter()
+        .take_while(|a| !matches!(a, Action::Create { .. }))
+    {
+        c.execute(action);
+    }
+    assert_eq!(
+        count_events(&c, "ProvisioningFailed: cannot create the PV: denied"),
+        1
+    );
+    edit(
+        &mut c,
+        Kind::StorageClass,
+        "local",
+        &json!({"provisioner": "kubernetes.io/rbd"}),
+    );
+    assert!(count_events(&c, "ProvisioningFailed: in-tree provisioner") > 0);
+}

@@ -258,7 +258,7 @@ fn sync_unbound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut
             let (reason, message) = describe_delay(input);
             plan.push(event(EventType::Normal, reason, &message));
         }
-        Some(class) => provision::provision_claim(state, pvc, class, plan),
+        Some(class) => provision::provision_claim(input, pvc, class, plan),
         None if class_of_pvc(pvc).is_empty() => {
             let message =
                 "no persistent volumes available for this claim and no storage class is set";

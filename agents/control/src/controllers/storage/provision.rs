@@ -6,16 +6,17 @@
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use kontiki_base::local_storage;
+use kontiki_base::{Code, local_storage};
 use serde_json::{Value, json};
 
 use super::pv_helpers::{
     PROVISIONED_BY, SELECTED_NODE, STORAGE_PROVISIONER, event_action, patch_if_unchanged,
 };
 use crate::cluster_state::{ClusterState, attributes_classes};
+use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, Plan, Precondition};
+use crate::plan::{Action, EventType, Plan, Precondition, Verb};
 
 /// The provisioner of StorageClasses whose PVs are created manually.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
@@ -33,7 +34,7 @@ enum ProvisionError {
 
 /// Provisions a local PV for the PVC, or hands the PVC over to its external provisioner.
 pub(super) fn provision_claim(
-    state: &ClusterState,
+    input: &Input<'_>,
     pvc: &PersistentVolumeClaim,
     class: &StorageClass,
     plan: &mut Plan,
@@ -73,6 +74,11 @@ pub(super) fn provision_claim(
             Vec::new(),
         ));
     }
+    if provisioner.starts_with("kubernetes.io/") {
+        let message =
+            format!("in-tree provisioner {provisioner} is not supported: use a CSI driver");
+        return plan.push(event(EventType::Warning, "ProvisioningFailed", message));
+    }
     if provisioner != local_storage::PROVISIONER {
         let message = format!(
             "Waiting for a volume to be created either by the external provisioner \
@@ -81,8 +87,15 @@ pub(super) fn provision_claim(
         );
         return plan.push(event(EventType::Normal, "ExternalProvisioning", message));
     }
-    let (cause, should_reschedule) = match build_local_pv(state, pvc, class) {
+    let (cause, should_reschedule) = match build_local_pv(input.state, pvc, class) {
         Ok(object) => {
+            if let Some(failure) = input
+                .failure
+                .filter(|f| f.verb == Verb::Create && f.code != Code::AlreadyExists)
+            {
+                let message = format!("cannot create the PV: {}", failure.message);
+                plan.push(event(EventType::Warning, "ProvisioningFailed", message));
+            }
             let message = format!(
                 "Successfully provisioned volume {}",
                 object["metadata"]["name"].as_str().unwrap_or_default()
