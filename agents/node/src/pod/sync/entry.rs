@@ -178,8 +178,13 @@ impl PodEntry {
     /// Returns whether the pod has volumes to refresh. A terminating pod needs a valid token until
     /// its containers have stopped.
     pub(super) fn needs_volume_refresh(&self) -> bool {
-        let is_in_use = !is_deleted(&self.pod) || self.observed.alive().next().is_some();
-        self.state.volumes_ready && is_in_use && volumes::has_refreshable_volumes(&self.pod)
+        // An agent that starts during the termination does not set up the volumes again.
+        let is_in_use = if is_deleted(&self.pod) {
+            self.observed.alive().next().is_some()
+        } else {
+            self.state.volumes_ready
+        };
+        is_in_use && volumes::has_refreshable_volumes(&self.pod)
     }
 
     /// Applies a newer version of the pod from the API.

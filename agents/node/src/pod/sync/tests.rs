@@ -4,6 +4,7 @@ mod containers;
 mod devices;
 mod node_object;
 mod sessions;
+mod volumes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
