@@ -49,6 +49,17 @@ impl NodeEventRecorder {
             .record("kubelet", regarding, event_type, reason, message.to_owned());
     }
 
+    /// Records a normal event about any object.
+    pub fn inform(&self, regarding: Regarding, reason: &str, message: &str) {
+        self.0.record(
+            "kubelet",
+            regarding,
+            EventType::Normal,
+            reason,
+            message.to_owned(),
+        );
+    }
+
     /// Records a warning about any object.
     pub fn warn(&self, kind: Kind, key: ObjectKey, uid: Uid, reason: &str, message: &str) {
         self.0.record(
