@@ -20,7 +20,7 @@ use kontiki_client::csi::{build_volume_capability, read_secret_data, with_rpc_ti
 use kontiki_client::error::ApiError;
 use kontiki_control::controllers::storage::expansion::{self, FILE_SYSTEM_RESIZE_PENDING};
 use kontiki_control::controllers::storage::pv_helpers;
-use kontiki_control::plan::PatchType;
+use kontiki_control::plan::{PatchType, Regarding};
 use kontiki_control::{Kind, meta, quantity};
 use kontiki_proto::csi as wire;
 use kontiki_proto::csi::node_service_capability::rpc::Type as NodeCapability;
@@ -65,20 +65,27 @@ pub(super) async fn expand_pending_volumes(ctx: &VolumeContext<'_>) {
             client: ctx.client,
             now: ctx.env.now_wall(),
         };
-        if let Some(pvc) = volume.get_pvc().await
-            && let Err(cause) = volume.reconcile(&pvc).await
-        {
-            let message = format!(
-                "driver {} on node {}: {cause:#}",
-                record.driver, ctx.node_name
-            );
-            ctx.events.warn(
-                Kind::PersistentVolumeClaim,
-                meta::key(&pvc.metadata),
-                meta::uid(&pvc.metadata),
+        let Some(pvc) = volume.get_pvc().await else {
+            continue;
+        };
+        let kind = Kind::PersistentVolumeClaim;
+        let key = meta::key(&pvc.metadata);
+        let uid = meta::uid(&pvc.metadata);
+        let actor = format!("driver {} on node {}", record.driver, ctx.node_name);
+        match volume.reconcile(&pvc).await {
+            Ok(false) => {}
+            Ok(true) => ctx.events.inform(
+                Regarding { kind, key, uid },
+                "FileSystemResizeSuccessful",
+                &format!("{actor} has expanded the volume"),
+            ),
+            Err(cause) => ctx.events.warn(
+                kind,
+                key,
+                uid,
                 "FileSystemResizeFailed",
-                &message,
-            );
+                &format!("{actor}: {cause:#}"),
+            ),
         }
     }
 }
@@ -219,15 +226,16 @@ impl MountedVolume<'_> {
             .ok()
     }
 
-    async fn reconcile(&self, pvc: &PersistentVolumeClaim) -> anyhow::Result<()> {
+    /// Returns whether it has finished the PVC's expansion.
+    async fn reconcile(&self, pvc: &PersistentVolumeClaim) -> anyhow::Result<bool> {
         let Some(capacity) = capacity_bytes(pvc) else {
-            return Ok(());
+            return Ok(false);
         };
         let is_resizing = resize_status(pvc).is_some()
             || expansion::is_node_resize_pending(pvc)
             || capacity < pv_helpers::pvc_request_bytes(pvc);
         if !is_resizing && self.record.size == Some(capacity) {
-            return Ok(());
+            return Ok(false);
         }
         let key = ObjectKey::new("", pv_helpers::volume_name(pvc));
         let pv: PersistentVolume = self
@@ -236,13 +244,13 @@ impl MountedVolume<'_> {
             .await?
             .parse()?;
         if pv_helpers::csi_source(&pv).is_none_or(|s| s.volume_handle != self.record.volume) {
-            return Ok(());
+            return Ok(false);
         }
         let _guard = in_use::lock_volume(&self.record.volume).await;
         let record_file = self.dir.join(RECORD_FILE);
         // The pod may have been removed in the meantime.
         let Some(mut record) = checkpoint::load::<VolumeRecord>(&record_file).await? else {
-            return Ok(());
+            return Ok(false);
         };
         let mut size = capacity;
         if let Some(pending) = pending_size(pvc, &pv) {
@@ -254,7 +262,7 @@ impl MountedVolume<'_> {
         if record.size.replace(size) != Some(size) {
             checkpoint::save(&record_file, &record).await?;
         }
-        Ok(())
+        Ok(size != capacity)
     }
 
     async fn expand_and_report(

@@ -338,3 +338,31 @@ async fn fs_group_applies_if_any_access_mode_is_read_write_once() {
     let target = f.root_dir.join("pods/p/volumes/kubernetes.io~csi/pv/mount");
     assert_eq!(target.metadata().unwrap().mode() & 0o2070, 0o2070);
 }
+
+#[tokio::test]
+async fn online_expansion_is_recorded_in_an_event() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    f.expand_in_controller("2");
+    let events = || f.server.state().events.concat();
+    f.run_until("recorded", || {
+        events().contains("FileSystemResizeSuccessful")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn withdrawn_driver_leaves_only_its_labels_and_is_not_refreshed() {
+    let f = Fixture::new().await;
+    let name = "disks.example.com";
+    node_info::uninstall(name, "n1", &f.root_dir, &f.client)
+        .await
+        .unwrap();
+    node_info::update_limit(name, "n1", &f.root_dir, &f.client)
+        .await
+        .unwrap();
+    assert_eq!(f.get(CSI_NODE)["spec"]["drivers"], json!([]));
+    let metadata = &f.get(NODE)["metadata"];
+    assert!(metadata["annotations"]["csi.volume.kubernetes.io/nodeid"].is_null());
+    assert_eq!(metadata["labels"]["example.com/rack"], "r1");
+}
