@@ -48,7 +48,7 @@ pub fn field_value(pod: &Pod, path: &str, downward: &DownwardApiContext) -> Opti
         "metadata.uid" => meta.uid.clone().unwrap_or_default(),
         "metadata.labels" => format_map(&meta.labels),
         "metadata.annotations" => format_map(&meta.annotations),
-        "spec.nodeName" => spec.node_name.clone().unwrap_or_default(),
+        "spec.nodeName" | "spec.host" => spec.node_name.clone().unwrap_or_default(),
         "spec.serviceAccountName" => spec.service_account_name.clone().unwrap_or_default(),
         "status.hostIP" => downward.host_ips.first().cloned().unwrap_or_default(),
         "status.hostIPs" => downward.host_ips.join(","),

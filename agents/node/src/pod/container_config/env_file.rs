@@ -42,7 +42,7 @@ pub(crate) async fn resolve(
     let volume = volume.with_context(|| {
         format!("cannot find the emptyDir volume {volume_name:?} referenced by fileKeyRef")
     })?;
-    let file = volumes::clean_relative_path(path)?;
+    let file = volumes::clean_relative_path(path.trim_start_matches('/'))?;
     let text =
         match blocking::probe_volume(&volumes::volume_dir(root_dir, pod, volume), move |dir| {
             read_file(dir, &file)
