@@ -70,8 +70,10 @@ impl ClientConfig {
             });
         }
         let url = str_at(config, &["url"]);
-        let rest = url
-            .strip_prefix("https://")
+        let (_, rest) = url
+            .trim_end_matches(['?', '#'])
+            .split_once("://")
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("https"))
             .ok_or_else(|| ClientConfigError::NotHttps(url.into()))?;
         let (host_port, path) = rest
             .find('/')

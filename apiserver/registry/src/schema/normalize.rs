@@ -5,6 +5,8 @@
 //! timestamps and quantities, and drops the fields that Go's encoder would omit. Equal objects
 //! therefore become equal JSON trees.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
 use kontiki_base::object::Gvk;
 use serde_json::{Map, Value};
 
@@ -314,19 +316,8 @@ fn normalize_scalar(
             Some(Ok(_)) => return Ok(()),
             _ => return wrong_type(value),
         },
-        (SchemaType::Bytes, Value::String(s)) => {
-            use base64::Engine as _;
-            let clean: String = s.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
-            match base64::engine::general_purpose::STANDARD.decode(&clean) {
-                Ok(_) if clean.len() == s.len() => return Ok(()),
-                Ok(_) => Value::String(clean),
-                Err(e) => {
-                    return Err(NormalizeError::Base64 {
-                        offset: base64_offset(&e, &clean),
-                    });
-                }
-            }
-        }
+        (SchemaType::Bytes, Value::String(s)) if STANDARD.decode(s).is_ok() => return Ok(()),
+        (SchemaType::Bytes, Value::String(s)) => canonical_base64(s)?,
         (SchemaType::Quantity, Value::String(s)) => canonical_quantity(s.trim())?,
         (SchemaType::Quantity, Value::Number(n)) => canonical_quantity(&n.to_string())?,
         (SchemaType::Time, Value::String(s)) => time::normalize(s)
@@ -339,6 +330,19 @@ fn normalize_scalar(
     };
     *value = new;
     Ok(())
+}
+
+/// Removes what Go's decoder ignores: line breaks, and the unused bits of the last character.
+fn canonical_base64(text: &str) -> Result<Value, NormalizeError> {
+    const LENIENT: GeneralPurpose = GeneralPurpose::new(
+        &base64::alphabet::STANDARD,
+        PAD.with_decode_allow_trailing_bits(true),
+    );
+    let text = text.replace(['\r', '\n'], "");
+    let bytes = LENIENT.decode(&text).map_err(|e| NormalizeError::Base64 {
+        offset: base64_offset(&e, &text),
+    })?;
+    Ok(STANDARD.encode(bytes).into())
 }
 
 fn canonical_quantity(s: &str) -> Result<Value, NormalizeError> {

@@ -127,7 +127,7 @@ fn validate_webhook_url(url: &FieldValue<'_>, errors: &mut Errors) {
         };
         return url.invalid(errors, format!("{detail}{URL_FORMAT_HINT}"));
     };
-    if scheme != "https" {
+    if !scheme.eq_ignore_ascii_case("https") {
         errors.invalid(
             &url.path,
             scheme,
@@ -149,8 +149,10 @@ fn validate_webhook_url(url: &FieldValue<'_>, errors: &mut Errors) {
             "user information is not permitted in the URL",
         );
     }
-    for (delimiter, component) in [('#', "fragments"), ('?', "query parameters")] {
-        if let Some((_, text)) = rest.split_once(delimiter) {
+    let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
+    let query = rest.split_once('?').map_or("", |(_, query)| query);
+    for (text, component) in [(fragment, "fragments"), (query, "query parameters")] {
+        if !text.is_empty() {
             errors.invalid(
                 &url.path,
                 text,
@@ -281,7 +283,13 @@ fn validate_resources(list: &FieldValue<'_>, errors: &mut Errors) {
             "if '*/*' is present, must not specify other resources",
         );
     }
-    if any_entry(|entry| entry == "*") && any_entry(|entry| entry != "*" && !entry.contains('/')) {
+    // Upstream looks only at the last entry without a subresource.
+    let last = list
+        .list()
+        .iter()
+        .filter_map(Value::as_str)
+        .rfind(|entry| !entry.contains('/'));
+    if any_entry(|entry| entry == "*") && last != Some("*") {
         list.invalid(
             errors,
             "if '*' is present, must not specify other resources without subresources",

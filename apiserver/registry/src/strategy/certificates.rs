@@ -9,9 +9,12 @@ use super::{STATUS_WRITES_METADATA, SelectableField, Strategy};
 use crate::field::{Errors, Path};
 use crate::json::{copy_at, str_at};
 use crate::validation::field_value::FieldValue;
+use crate::validation::names::NameRule;
 use crate::validation::signer::validate_signer_name;
 
 pub const CSR: Strategy = Strategy {
+    // Clients name their requests after a user, or after a hash in base64.
+    name_rule: NameRule::PathSegment,
     validate: validate_csr,
     validate_update: |new, old, errors| {
         errors.immutable(&Path::new("spec"), &new["spec"], &old["spec"])

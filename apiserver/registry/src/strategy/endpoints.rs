@@ -141,7 +141,9 @@ fn validate_endpoint(endpoint: &FieldValue<'_>, address_type: &str, errors: &mut
                 }
                 net::validate_non_special_ip(&address, errors);
             }
-            "FQDN" => address.check_format(errors, names::dns1123_subdomain),
+            "FQDN" => address.check_format(errors, |name| {
+                names::dns1123_subdomain(name.strip_suffix('.').unwrap_or(name))
+            }),
             _ => {}
         }
     }

@@ -23,7 +23,7 @@ fn validate_lease(obj: &Value, errors: &mut Errors) {
         duration.invalid(errors, "must be greater than 0");
     }
     transitions.check_non_negative(errors);
-    if strategy.is_set() {
+    if !strategy.text().is_empty() {
         if strategy.text().contains('/') {
             strategy.check_format(errors, names::qualified_name)
         } else {

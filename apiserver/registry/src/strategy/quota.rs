@@ -14,6 +14,12 @@ use crate::validation::{names, status};
 
 pub const LIMIT_RANGE: Strategy = Strategy {
     defaults: defaults::cluster::default_limit_range,
+    prepare_create: |range| {
+        let metadata = &mut range["metadata"];
+        if metadata["name"].is_null() {
+            metadata["name"] = metadata["uid"].clone();
+        }
+    },
     validate: validate_limit_range,
     allow_create_on_update: true,
     ..DEFAULT_STRATEGY

@@ -11,6 +11,7 @@ use crate::validation::pod::{affinity, resources};
 use crate::validation::{names, status};
 
 pub const POD_DISRUPTION_BUDGET: Strategy = Strategy {
+    name_rule: names::NameRule::PathSegment,
     validate_status: status::workload::validate_pdb_status,
     generation: GenerationPolicy::Spec,
     allow_unconditional_update: false,

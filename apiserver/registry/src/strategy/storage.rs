@@ -190,7 +190,10 @@ const IMMUTABLE_PVC_SPEC_MSG: &str = "spec is immutable after creation except re
 
 fn validate_pvc_update(new: &Value, old: &Value, errors: &mut Errors) {
     let mut masked_spec = new["spec"].clone();
-    let old_spec = &old["spec"];
+    // An imported PVC can be older than `dataSourceRef`.
+    let mut old_spec = old["spec"].clone();
+    normalize_data_sources(&mut old_spec);
+    let old_spec = &old_spec;
     if str_at(old_spec, &["volumeName"]).is_empty() {
         copy_at(&mut masked_spec, old_spec, &["volumeName"]);
     }
@@ -223,7 +226,7 @@ fn validate_pvc_update(new: &Value, old: &Value, errors: &mut Errors) {
     if let (Some(new_request), Some(old_request)) =
         (storage_request(&new["spec"]), storage_request(old_spec))
         && new_request < old_request
-        && current_capacity.is_none_or(|f| new_request <= f)
+        && current_capacity.is_some_and(|f| new_request <= f)
     {
         let path = path.child("resources").child("requests").child("storage");
         errors.forbidden(&path, "field can not be less than status.capacity");
@@ -376,8 +379,10 @@ fn validate_storage_class(class: &Value, errors: &mut Errors) {
     let provisioner = FieldValue::from_field(class, "provisioner");
     provisioner.check_required_format(errors, |name| names::qualified_name(&name.to_lowercase()));
     validate_parameters(&FieldValue::from_field(class, "parameters"), errors);
-    FieldValue::from_field(class, "reclaimPolicy")
-        .check_one_of_if_set(errors, &["Delete", "Retain"]);
+    if class["reclaimPolicy"] != "" {
+        FieldValue::from_field(class, "reclaimPolicy")
+            .check_one_of_if_set(errors, &["Delete", "Retain"]);
+    }
     FieldValue::from_field(class, "volumeBindingMode")
         .check_one_of(errors, &["Immediate", "WaitForFirstConsumer"]);
     for term in FieldValue::from_field(class, "allowedTopologies").items() {
@@ -402,8 +407,6 @@ fn validate_storage_class(class: &Value, errors: &mut Errors) {
 }
 
 fn validate_csi_driver(object: &Value, errors: &mut Errors) {
-    let name = FieldValue::new(&object["metadata"]["name"], Path::new("metadata.name"));
-    validate_csi_driver_name(&name, errors);
     let spec = FieldValue::from_field(object, "spec");
     for field in ["attachRequired", "podInfoOnMount", "storageCapacity"] {
         if !spec.get(field).is_set() {

@@ -7,6 +7,8 @@ use crate::field::Errors;
 
 /// The shortest lifetime of a pod certificate.
 pub const MIN_CERTIFICATE_SECONDS: i64 = 3_600;
+/// The length of the longest `DOMAIN/NAMESPACE.NAME`.
+const MAX_SIGNER_NAME_BYTES: usize = 253 + 1 + 63 + 1 + 253;
 /// The total size of the annotations that a pod passes to a signer.
 const MAX_USER_ANNOTATION_BYTES: usize = 256 * 1024;
 
@@ -28,7 +30,10 @@ pub fn validate_signer_name(signer: &FieldValue<'_>, errors: &mut Errors) {
             "should be a domain with at least two segments separated by dots",
         );
     }
-    for part in [domain, path] {
+    if signer.text().len() > MAX_SIGNER_NAME_BYTES {
+        return errors.too_long(&signer.path, MAX_SIGNER_NAME_BYTES);
+    }
+    for part in [domain].into_iter().chain(path.split('.')) {
         names::dns1123_subdomain(part)
             .into_iter()
             .for_each(|detail| signer.invalid(errors, format!("validating {part:?}: {detail}")));

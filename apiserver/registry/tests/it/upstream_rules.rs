@@ -3,6 +3,7 @@
 
 use kontiki_base::object::Gvk;
 use kontiki_registry::admission::{self, RelatedObjects};
+use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 use kontiki_registry::resource_table::Registry;
 use serde_json::{Value, json};
 
@@ -182,4 +183,34 @@ fn unused_rolling_update_of_a_daemon_set_gets_zeros() {
         set["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"],
         0
     );
+}
+
+#[test]
+fn unused_bits_of_base64_are_cleared() {
+    let secret = created("v1", "Secret", json!({"data": {"a": "YR=="}}));
+    assert_eq!(secret["data"]["a"], "YQ==");
+}
+
+#[test]
+fn webhook_url_is_read_as_in_go() {
+    let parse = |url: &str| ClientConfig::parse(&json!({"url": url}));
+    assert_eq!(
+        parse("HTTPS://example.com?#"),
+        parse("https://example.com/")
+    );
+}
+
+#[test]
+fn pvc_from_before_data_source_ref_can_be_resized() {
+    let spec = json!({
+        "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": "2Gi"}},
+        "dataSource": {"kind": "PersistentVolumeClaim", "name": "b"},
+    });
+    let mut stored = created("v1", "PersistentVolumeClaim", json!({"spec": spec}));
+    apply_change(&mut stored, "/spec/dataSourceRef=");
+    stored["status"]["phase"] = json!("Bound");
+    updated(&stored, r#"/spec/resources/requests/storage="3Gi""#);
+    // The status has no capacity yet, so nothing limits a decrease.
+    updated(&stored, r#"/spec/resources/requests/storage="1Gi""#);
 }

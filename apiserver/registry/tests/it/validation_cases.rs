@@ -268,6 +268,11 @@ fn cluster_validation_cases() {
 }
 
 #[test]
+fn unusual_validation_cases() {
+    run_table("unusual", include_str!("../mistakes/unusual.txt"));
+}
+
+#[test]
 fn status_validation_cases() {
     run_table("statuses", include_str!("../mistakes/statuses.txt"));
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::paths::validate_local_non_reserved_path;
+use super::paths::validate_no_backsteps;
 use crate::field::Errors;
 use crate::validation::field_value::FieldValue;
 use crate::validation::names;
@@ -125,7 +125,7 @@ fn validate_file_key_ref(
         }
     }
     if source.get("path").check_required(errors) {
-        validate_local_non_reserved_path(&source.get("path"), errors);
+        validate_no_backsteps(&source.get("path"), errors);
     }
 }
 
@@ -204,6 +204,8 @@ pub fn validate_field_ref(source: &FieldValue<'_>, allowed: &[&str], errors: &mu
             errors,
             format!("error converting fieldPath: field label does not support subscript: {base}"),
         ),
+        // This is the old name of `spec.nodeName`.
+        None if path.text() == "spec.host" && allowed.contains(&"spec.nodeName") => {}
         None if !KNOWN_FIELD_PATHS.contains(&path.text()) => {
             path.invalid(
                 errors,

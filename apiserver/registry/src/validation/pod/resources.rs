@@ -132,7 +132,7 @@ pub fn validate_resource_quantity(name: &str, amount: &FieldValue<'_>, errors: &
     }
 }
 
-/// Validates that a quantity of huge pages is a positive multiple of the page size.
+/// Validates that a quantity of huge pages is a multiple of the page size, which includes zero.
 fn validate_huge_pages_quantity(name: &str, amount: &FieldValue<'_>, errors: &mut Errors) {
     let page_size = name
         .strip_prefix(HUGE_PAGES_PREFIX)
@@ -141,11 +141,7 @@ fn validate_huge_pages_quantity(name: &str, amount: &FieldValue<'_>, errors: &mu
     let Some(quantity) = amount.quantity() else {
         return;
     };
-    if page_size <= 0
-        || quantity.nanos() <= 0
-        || quantity.milli_value() % 1000 != 0
-        || quantity.value() % page_size != 0
-    {
+    if page_size <= 0 || quantity.value() % page_size != 0 {
         amount.invalid(
             errors,
             format!("{quantity} is not positive integer multiple of {name}"),
