@@ -4,11 +4,13 @@
 //! Each function runs after every decode and must be idempotent.
 //!
 //! - [`pod`]: pods and pod templates.
+//! - `image`: the default pull policy of an image.
 //! - [`workload`]: the kinds that run pods.
 //! - [`network`]: Services and the other networking kinds.
 //! - [`cluster`]: all other kinds.
 
 pub mod cluster;
+mod image;
 pub mod network;
 pub mod pod;
 pub mod workload;

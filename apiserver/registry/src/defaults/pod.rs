@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
+use super::image::defaults_to_pull_always;
 use crate::field::Path;
 use crate::json::{
     ensure_list, ensure_map, list_at, list_mut, set_default, set_default_int, set_default_str,
@@ -156,18 +157,6 @@ fn default_container(c: &mut Value) {
     for list in ["limits", "requests"] {
         round_resource_list(crate::json::at_mut(c, &["resources", list]));
     }
-}
-
-/// Returns whether the default pull policy for `image` is `Always`: the tag is `latest`, or there
-/// is neither a tag nor a digest.
-fn defaults_to_pull_always(image: &str) -> bool {
-    let (name, digest) = image.split_once('@').map_or((image, ""), |(n, d)| (n, d));
-    let tag = name
-        .rsplit('/')
-        .next()
-        .and_then(|last| last.split_once(':'))
-        .map_or("", |(_, tag)| tag);
-    tag == "latest" || (tag.is_empty() && digest.is_empty())
 }
 
 fn default_probe(p: &mut Value) {
@@ -412,7 +401,7 @@ mod tests {
             ("r.io:5000/x", true),
             ("r.io:5000/x:1", false),
             ("x@sha256:abc", false),
-            ("x:latest@sha256:abc", true),
+            ("x:latest@sha256:abc", false),
         ] {
             assert_eq!(defaults_to_pull_always(image), always, "{image}");
         }

@@ -189,7 +189,10 @@ fn warn_deprecated_annotations(
         if annotation_map.contains_key(&seccomp_key) && lacks(&container, "seccompProfile") {
             warn(&seccomp_key, seccomp_detail);
         }
-        if annotation_map.contains_key(&app_armor_key) && lacks(&container, "appArmorProfile") {
+        // In a Pod, the annotation has already been copied to the field.
+        if annotation_map.contains_key(&app_armor_key)
+            && (prefix.is_empty() || lacks(&container, "appArmorProfile"))
+        {
             warn(
                 &app_armor_key,
                 "deprecated since v1.30; use the \"appArmorProfile\" field instead",

@@ -214,3 +214,50 @@ fn pvc_from_before_data_source_ref_can_be_resized() {
     // The status has no capacity yet, so nothing limits a decrease.
     updated(&stored, r#"/spec/resources/requests/storage="1Gi""#);
 }
+
+fn pod() -> Value {
+    json!({"spec": {"containers": [{"name": "c", "image": "i"}]}})
+}
+
+#[test]
+fn request_of_zero_below_a_limit_is_burstable() {
+    let mut pod = pod();
+    pod["spec"]["containers"][0]["resources"] =
+        json!({"requests": {"cpu": "0"}, "limits": {"cpu": "1", "memory": "1Gi"}});
+    let stored = created("v1", "Pod", pod);
+    assert_eq!(stored["status"]["qosClass"], "Burstable");
+}
+
+#[test]
+fn app_armor_annotation_overrides_the_profile_of_the_pod() {
+    for (annotation, profile) in [
+        ("unconfined", json!({"type": "Unconfined"})),
+        (
+            "localhost/a",
+            json!({"type": "Localhost", "localhostProfile": "a"}),
+        ),
+        ("runtime/default", Value::Null),
+    ] {
+        let mut pod = pod();
+        pod["metadata"]["annotations"] =
+            json!({"container.apparmor.security.beta.kubernetes.io/c": annotation});
+        pod["spec"]["securityContext"]["appArmorProfile"] = json!({"type": "RuntimeDefault"});
+        let container = &created("v1", "Pod", pod)["spec"]["containers"][0];
+        assert_eq!(container["securityContext"]["appArmorProfile"], profile);
+    }
+}
+
+#[test]
+fn only_a_valid_reference_to_latest_is_always_pulled() {
+    let hex = "a".repeat(64);
+    let latest = format!("a a:latest Host:5000/a__b/c--d.e [::1]:5000/a a:latest@sha256:{hex}");
+    let others = format!("a:1 a: A $IMAGE a//b a..b a- https://a.com/b a:latest@b {hex}");
+    for (images, policy) in [(latest, "Always"), (others, "IfNotPresent")] {
+        for image in images.split(' ') {
+            let mut pod = pod();
+            pod["spec"]["containers"][0]["image"] = json!(image);
+            let container = &created("v1", "Pod", pod)["spec"]["containers"][0];
+            assert_eq!(container["imagePullPolicy"], policy, "{image}");
+        }
+    }
+}

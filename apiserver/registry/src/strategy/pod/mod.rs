@@ -1,9 +1,11 @@
 //! The strategy for Pods: preparation on create and update, deletion grace period, and update
 //! validation.
 //!
+//! - `app_armor`: the deprecated AppArmor annotations.
 //! - `qos`: the QoS class.
 //! - `subresources`: validation of updates through `ephemeralcontainers` and `resize`.
 
+mod app_armor;
 mod qos;
 mod subresources;
 
@@ -88,6 +90,7 @@ fn clamp_negative_grace_period(pod: &mut Value) {
 fn prepare_create(pod: &mut Value) {
     clamp_negative_grace_period(pod);
     merge_label_keys_into_selectors(pod);
+    app_armor::copy_annotations_to_fields(pod);
     let mut status = json!({"phase": "Pending", "qosClass": qos_class(pod)});
     if !is_semantically_empty(&pod["spec"]["schedulingGates"]) {
         let now = pod["metadata"]["creationTimestamp"].clone();

@@ -30,7 +30,9 @@ pub fn qos_class(pod: &Value) -> &'static str {
             let request = amount(resources, "requests", name);
             let limit = amount(resources, "limits", name);
             has_resources |= request.is_some() || limit.is_some();
-            is_guaranteed &= limit.is_some() && (request.is_none() || request == limit);
+            // An absent request defaults to the limit, but a request of zero does not.
+            let is_defaulted = resources["requests"][name].is_null();
+            is_guaranteed &= limit.is_some() && (is_defaulted || request == limit);
         }
     }
     match (has_resources, is_guaranteed) {

@@ -199,7 +199,7 @@ fn validate_seccomp_profile(profile: &FieldValue<'_>, errors: &mut Errors) {
 /// The longest path that Linux accepts.
 const MAX_PATH_BYTES: usize = 4095;
 
-fn validate_app_armor_profile(profile: &FieldValue<'_>, errors: &mut Errors) {
+pub(crate) fn validate_app_armor_profile(profile: &FieldValue<'_>, errors: &mut Errors) {
     if !profile.is_set() {
         return;
     }
