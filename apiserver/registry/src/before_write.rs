@@ -72,7 +72,7 @@ pub fn prepare_create(
     }
     metadata.insert("uid".into(), json!(ctx.uid));
     metadata.insert("creationTimestamp".into(), json!(ctx.now));
-    if resource_type.strategy.generation != GenerationPolicy::Untracked {
+    if resource_type.strategy.generation.starts_at_one() {
         metadata.insert("generation".into(), json!(1));
     }
     generate_name(obj, ctx.name_suffix);
@@ -387,7 +387,7 @@ fn should_bump_generation(resource_type: &ResourceType, new: &Value, old: &Value
     };
     match resource_type.strategy.generation {
         GenerationPolicy::Untracked | GenerationPolicy::Fixed => false,
-        GenerationPolicy::Spec => spec_changed(),
+        GenerationPolicy::Spec | GenerationPolicy::SpecFromZero => spec_changed(),
         GenerationPolicy::SpecAndAnnotations => spec_changed() || metadata_changed("annotations"),
         GenerationPolicy::Content => content_changed(),
         GenerationPolicy::ContentAndLabels => {

@@ -15,6 +15,8 @@ pub enum GenerationPolicy {
     Fixed,
     /// Incremented when `spec` changes.
     Spec,
+    /// Like `Spec`, but a new object has no generation.
+    SpecFromZero,
     /// Incremented when `spec` or the annotations change.
     SpecAndAnnotations,
     /// Incremented when anything outside `metadata` changes, except `status` if the kind has a
@@ -22,6 +24,13 @@ pub enum GenerationPolicy {
     Content,
     /// Like `Content`, and also incremented when the labels or annotations change.
     ContentAndLabels,
+}
+
+impl GenerationPolicy {
+    /// Returns whether a new object gets the generation 1.
+    pub fn starts_at_one(self) -> bool {
+        !matches!(self, Self::Untracked | Self::SpecFromZero)
+    }
 }
 
 /// The `metadata` fields that a write to the `status` subresource cannot change.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use kontiki_machinery::cidr;
 use serde_json::Value;
 
-use super::{DEFAULT_STRATEGY, Strategy, WITH_SPEC_GENERATION};
+use super::{DEFAULT_STRATEGY, Strategy};
 use crate::field::{Errors, Path};
 use crate::json::{list_at, str_at};
 use crate::validation::names::{NameRule, dns1123_subdomain};
@@ -40,7 +40,7 @@ pub const SERVICE_CIDR: Strategy = Strategy {
             );
         }
     },
-    ..WITH_SPEC_GENERATION
+    ..DEFAULT_STRATEGY
 };
 
 fn validate_ip_address(object: &Value, errors: &mut Errors) {

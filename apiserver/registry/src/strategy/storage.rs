@@ -66,7 +66,7 @@ pub const STORAGE_CLASS: Strategy = Strategy {
 };
 
 pub const CSI_DRIVER: Strategy = Strategy {
-    generation: GenerationPolicy::Spec,
+    generation: GenerationPolicy::SpecFromZero,
     defaults: defaults::cluster::default_csi_driver,
     allow_unconditional_update: false,
     validate: validate_csi_driver,

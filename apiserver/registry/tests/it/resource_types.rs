@@ -7,7 +7,6 @@ use kontiki_registry::delete::{DeleteDecision, DeleteOptions, Propagation, decid
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::{Persistence, ResourceType, Verb};
 use kontiki_registry::schema::{self, normalize_and_prune};
-use kontiki_registry::strategy::GenerationPolicy;
 use kontiki_registry::{discovery, printers};
 use serde_json::{Value, json};
 
@@ -318,7 +317,11 @@ fn every_kind_can_be_created_and_stored_again_unchanged() {
         let generation = obj["metadata"]["generation"].as_i64();
         assert_eq!(
             generation,
-            (resource_type.strategy.generation != GenerationPolicy::Untracked).then_some(1),
+            resource_type
+                .strategy
+                .generation
+                .starts_at_one()
+                .then_some(1),
             "{}",
             resource_type.gvk()
         );

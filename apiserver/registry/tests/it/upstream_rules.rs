@@ -261,3 +261,20 @@ fn only_a_valid_reference_to_latest_is_always_pulled() {
         }
     }
 }
+
+#[test]
+fn new_csi_driver_and_service_cidr_have_no_generation() {
+    let generation = |object: &Value| object["metadata"]["generation"].as_i64();
+    let driver = created("storage.k8s.io/v1", "CSIDriver", json!({}));
+    assert_eq!(generation(&driver), None);
+    assert_eq!(
+        generation(&updated(&driver, "/spec/podInfoOnMount=true")),
+        Some(1)
+    );
+    let range = json!({"spec": {"cidrs": ["10.0.0.0/24"]}});
+    let range = created("networking.k8s.io/v1", "ServiceCIDR", range);
+    assert_eq!(
+        generation(&updated(&range, r#"/spec/cidrs/1="fd00::/112""#)),
+        None
+    );
+}

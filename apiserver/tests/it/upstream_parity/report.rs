@@ -18,9 +18,6 @@ const SERVER_CHOSEN: [&str; 6] = [
 
 /// Parts of the descriptions of differences that do not fail the check.
 const KNOWN_DIFFERENCES: &[&str] = &[
-    // Kontiki sets a generation where kube-apiserver leaves it out.
-    "CSIDriver.metadata.generation",
-    "ServiceCIDR.metadata.generation",
     // kube-apiserver counts an empty map in place of an absent one as a change of this kind.
     "NetworkPolicy.metadata.generation is 1, expected 2",
     // kube-apiserver does not check the range of node ports in a dry run.
