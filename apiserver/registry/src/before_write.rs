@@ -7,12 +7,13 @@ use kontiki_base::limits;
 use serde_json::{Value, json};
 
 use crate::authz::User;
-use crate::field::Errors;
-use crate::json::{Size, copy_at, ensure_map, int_at, remove_at, semantic_eq, set_at, str_at};
+use crate::field::{Errors, Path};
+use crate::json::{Size, at, copy_at, ensure_map, int_at, remove_at, semantic_eq, set_at, str_at};
 use crate::resource_type::{ResourceType, Subresource};
 use crate::status::Status;
 use crate::strategy::{GenerationPolicy, StatusMetadataPolicy};
-use crate::{disabled_fields, stored_form, validation};
+use crate::validation::field_value::FieldValue;
+use crate::{disabled_fields, gaps, stored_form, validation};
 
 /// Server-provided inputs for creating an object.
 #[derive(Clone, Debug)]
@@ -91,10 +92,22 @@ pub fn prepare_create(
     let mut errors = Errors::default();
     validation::meta::validate_object_meta(resource_type.meta_rules(), obj, &mut errors);
     (resource_type.strategy.validate)(obj, &mut errors);
+    if !disabled_fields::is_from_stored_template(obj) {
+        validate_pod_formats(resource_type, obj, &mut errors);
+    }
     (resource_type.strategy.validate_create)(obj, &mut errors);
     reject_if_invalid(resource_type, obj, &errors)?;
     stored_form::apply(&resource_type.gvk(), obj, &Value::Null);
     Ok(())
+}
+
+fn validate_pod_formats(resource_type: &ResourceType, obj: &Value, errors: &mut Errors) {
+    if let Some((&"spec", path)) = gaps::pod_spec_path(resource_type).split_last()
+        && at(obj, path).is_object()
+    {
+        let pod = FieldValue::new(at(obj, path), Path::new(&path.join(".")));
+        validation::pod::formats::validate_formats(&pod, errors);
+    }
 }
 
 /// Adds an empty status to a built-in object. A custom resource has one only if a client wrote it.
@@ -244,7 +257,10 @@ pub fn prepare_update(
             (resource_type.strategy.validate_status)(object, old, errors)
         });
     } else {
-        add_ratcheted_errors(obj, old, &mut errors, resource_type.strategy.validate);
+        add_ratcheted_errors(obj, old, &mut errors, |object, errors| {
+            (resource_type.strategy.validate)(object, errors);
+            validate_pod_formats(resource_type, object, errors);
+        });
         match sub {
             None => (resource_type.strategy.validate_update)(obj, old, &mut errors),
             Some(sub) => {

@@ -313,7 +313,7 @@ fn visit(
 /// A template that an earlier version stored may use a disabled field. Its pods must still be
 /// created, and its ReplicaSets must equal it: otherwise the Deployment controller sees a hash
 /// collision and creates ReplicaSets without end.
-fn is_from_stored_template(object: &Value) -> bool {
+pub(crate) fn is_from_stored_template(object: &Value) -> bool {
     let is_workload = |owner: &Value| {
         matches!(str_at(owner, &["apiVersion"]), "apps/v1" | "batch/v1")
             || str_at(owner, &["kind"]) == "ReplicationController"

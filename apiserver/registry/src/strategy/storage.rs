@@ -11,6 +11,7 @@ use crate::field::{Errors, Path};
 use crate::json::{copy_at, is_semantically_empty, list_mut, semantic_eq, set_at, str_at};
 use crate::validation::field_value::FieldValue;
 use crate::validation::meta::validate_label_selector;
+use crate::validation::pod::formats::validate_in_tree_source;
 use crate::validation::pod::volumes::{is_pv_source, validate_csi_driver_name};
 use crate::validation::pv::validate_pv_spec;
 use crate::validation::pvc::validate_pvc_spec;
@@ -38,7 +39,11 @@ pub const PV: Strategy = Strategy {
         let status = json!({"phase": "Pending", "lastPhaseTransitionTime": now});
         set_at(pv, &["status"], status);
     },
-    validate: |pv, errors| validate_pv_spec(&FieldValue::from_field(pv, "spec"), errors),
+    validate: |pv, errors| {
+        let spec = FieldValue::from_field(pv, "spec");
+        validate_pv_spec(&spec, errors);
+        validate_in_tree_source(&spec, str_at(pv, &["metadata", "name"]), errors);
+    },
     validate_update: validate_pv_update,
     ..RETURNS_DELETED_OBJECT
 };

@@ -273,6 +273,11 @@ fn unusual_validation_cases() {
 }
 
 #[test]
+fn pod_formats_validation_cases() {
+    run_table("pod_formats", include_str!("../mistakes/pod_formats.txt"));
+}
+
+#[test]
 fn status_validation_cases() {
     run_table("statuses", include_str!("../mistakes/statuses.txt"));
 }

@@ -9,18 +9,21 @@
 //! - `handlers`: probes and lifecycle hooks.
 //! - `resources`: container and pod-level requests and limits.
 //! - `affinity`: node selectors, affinities, tolerations and topology spread constraints.
+//! - `formats`, `windows`: the rules that pods of a stored template are exempt from.
 //! - `security`: security contexts, sysctls and OS-specific restrictions.
 
 pub mod affinity;
 mod certificates;
 pub mod containers;
 pub mod env;
+pub(crate) mod formats;
 pub mod handlers;
 pub mod mounts;
 mod paths;
 pub mod resources;
 pub mod security;
 pub mod volumes;
+mod windows;
 
 use std::collections::BTreeSet;
 

@@ -13,7 +13,7 @@ use crate::validation::field_value::FieldValue;
 const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// Returns the init, regular and ephemeral containers, in the order in which upstream visits them.
-fn all_containers<'a>(spec: &FieldValue<'a>) -> impl Iterator<Item = FieldValue<'a>> {
+pub(super) fn all_containers<'a>(spec: &FieldValue<'a>) -> impl Iterator<Item = FieldValue<'a>> {
     CONTAINER_LISTS
         .map(|l| spec.get(l))
         .into_iter()
