@@ -3,9 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::json::{
-    ensure_map, list_at, list_mut, set_at, set_default, set_default_int, set_default_str, str_at,
-};
+use crate::json::{ensure_map, list_at, list_mut, set_at, set_default, set_default_str, str_at};
 
 pub fn default_service(obj: &mut Value) {
     let spec = ensure_map(obj, &["spec"]);
@@ -107,6 +105,6 @@ pub fn default_ingress_class(obj: &mut Value) {
 /// Defaults the port of the Service reference in a webhook's `clientConfig`.
 pub fn default_webhook_client_config(client_config: &mut Value) {
     if let Some(Value::Object(service_ref)) = crate::json::at_mut(client_config, &["service"]) {
-        set_default_int(service_ref, "port", 443);
+        set_default(service_ref, "port", 443);
     }
 }

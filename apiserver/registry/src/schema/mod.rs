@@ -245,6 +245,8 @@ fn is_omit_empty(schema: &str, field: &str, field_type: &SchemaType) -> bool {
     match field_type {
         // An absent list of policies gets a default, but an empty one is invalid.
         SchemaType::List(_) if schema.ends_with(".HPAScalingRules") => false,
+        // This is a pointer, which the table lists under its protobuf name.
+        SchemaType::Boolean if field == "x-kubernetes-preserve-unknown-fields" => false,
         SchemaType::Map(_) | SchemaType::List(_) => !flags.contains("keep"),
         SchemaType::String
         | SchemaType::Bytes

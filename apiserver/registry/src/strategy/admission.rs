@@ -347,14 +347,49 @@ fn validate_match_conditions(list: &FieldValue<'_>, variables: &[&str], errors: 
     }
 }
 
-fn validate_match_resources(selection: &FieldValue<'_>, errors: &mut Errors) {
+fn validate_match_resources(selection: &FieldValue<'_>, is_mutating: bool, errors: &mut Errors) {
     validate_policies_and_selectors(selection, errors);
     for list in ["resourceRules", "excludeResourceRules"] {
-        selection
-            .get(list)
-            .items()
-            .for_each(|r| validate_rule_with_operations(&r, true, errors));
+        for rule in selection.get(list).items() {
+            validate_rule_with_operations(&rule, true, errors);
+            let mut seen = BTreeSet::new();
+            for name in rule.get("resourceNames").items() {
+                name.check_format(errors, |name| names::path_segment(name, false));
+                if !seen.insert(name.text()) {
+                    name.duplicate(errors);
+                }
+            }
+        }
     }
+    if is_mutating {
+        selection
+            .get("resourceRules")
+            .items()
+            .flat_map(|rule| rule.get("operations").items())
+            .filter(|operation| operation.text() == "DELETE")
+            .for_each(|delete| delete.unsupported(errors, &["*", "CONNECT", "CREATE", "UPDATE"]));
+    }
+}
+
+fn validate_param_kind(param_kind: &FieldValue<'_>, errors: &mut Errors) {
+    param_kind
+        .get("apiVersion")
+        .check_required_format(errors, |text| {
+            let (group, version) = text.split_once('/').unwrap_or(("", text));
+            let mut details = names::dns1035_label(version);
+            if !group.is_empty() {
+                details.extend(names::dns1123_subdomain(group));
+            }
+            details
+        });
+    param_kind
+        .get("kind")
+        .check_required_format(errors, |kind| names::dns1035_label(&kind.to_lowercase()));
+}
+
+fn is_identifier(name: &str) -> bool {
+    name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
 fn validate_admission_policy(object: &Value, errors: &mut Errors) {
@@ -363,14 +398,14 @@ fn validate_admission_policy(object: &Value, errors: &mut Errors) {
         .check_one_of_if_set(errors, &["Fail", "Ignore"]);
     let param_kind = spec.get("paramKind");
     if param_kind.is_set() {
-        param_kind.get("apiVersion").check_required(errors);
-        param_kind.get("kind").check_required(errors);
+        validate_param_kind(&param_kind, errors);
     }
+    let is_mutating = object["kind"] == "MutatingAdmissionPolicy";
     let constraints = spec.get("matchConstraints");
     if !constraints.is_set() {
         constraints.required(errors, "");
     } else {
-        validate_match_resources(&constraints, errors);
+        validate_match_resources(&constraints, is_mutating, errors);
         if constraints.get("resourceRules").list().is_empty() {
             constraints.get("resourceRules").required(errors, "");
         }
@@ -382,13 +417,16 @@ fn validate_admission_policy(object: &Value, errors: &mut Errors) {
         .filter(|name| *name != "params" || param_kind.is_set())
         .collect();
     validate_match_conditions(&spec.get("matchConditions"), &variables, errors);
-    if object["kind"] == "MutatingAdmissionPolicy" {
+    if is_mutating {
         validate_mutations(&spec, &variables, errors);
     } else {
         validate_validations(&spec, &variables, errors);
     }
     for variable in spec.get("variables").items() {
-        variable.get("name").check_required(errors);
+        let name = variable.get("name");
+        if name.check_required(errors) && !is_identifier(name.text()) {
+            name.invalid(errors, "must be a CEL identifier");
+        }
         if variable.get("expression").text().trim().is_empty() {
             variable
                 .get("expression")
@@ -437,10 +475,13 @@ fn validate_validations(spec: &FieldValue<'_>, variables: &[&str], errors: &mut 
             .get("reason")
             .check_one_of_if_set(errors, SUPPORTED_REASONS);
     }
+    let mut seen = BTreeSet::new();
     for annotation in audit_annotations.items() {
-        annotation
-            .get("key")
-            .check_required_format(errors, names::qualified_name);
+        let key = annotation.get("key");
+        key.check_required_format(errors, names::qualified_name);
+        if !seen.insert(key.text()) {
+            key.duplicate(errors);
+        }
         annotation.get("valueExpression").check_required(errors);
         validate_cel_expression(
             &annotation.get("valueExpression"),
@@ -516,10 +557,11 @@ fn validate_policy_binding(object: &Value, errors: &mut Errors) {
             not_found_action.required(errors, "")
         }
     }
+    let is_mutating = object["kind"] == "MutatingAdmissionPolicyBinding";
     if spec.get("matchResources").is_set() {
-        validate_match_resources(&spec.get("matchResources"), errors);
+        validate_match_resources(&spec.get("matchResources"), is_mutating, errors);
     }
-    if object["kind"] == "MutatingAdmissionPolicyBinding" {
+    if is_mutating {
         return;
     }
     let actions = spec.get("validationActions");

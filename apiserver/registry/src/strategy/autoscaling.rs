@@ -6,6 +6,7 @@ use super::{GenerationPolicy, STATUS_WRITES_METADATA, Strategy, conversion};
 use crate::defaults;
 use crate::field::Errors;
 use crate::validation::field_value::FieldValue;
+use crate::validation::pod::resources::validate_container_resource_name;
 use crate::validation::{names, status};
 
 /// The strategy for `autoscaling/v2`, the storage version.
@@ -155,8 +156,13 @@ fn validate_metric_source(source_field: &str, metric_source: &FieldValue<'_>, er
     }
     match source_field {
         "containerResource" => {
-            metric_source.get("container").check_required(errors);
-            metric_source.get("name").check_required(errors);
+            metric_source
+                .get("container")
+                .check_required_format(errors, names::dns1123_label);
+            let name = metric_source.get("name");
+            if name.check_required(errors) {
+                validate_container_resource_name(name.text(), &name.path, errors);
+            }
         }
         "resource" => {
             metric_source.get("name").check_required(errors);

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::{DEFAULT_STRATEGY, SelectableField, Strategy};
 use crate::defaults;
 use crate::field::{Errors, Path};
-use crate::json::{ensure_map, list_mut, map_at, semantic_eq, set_at, str_at};
+use crate::json::{ensure_map, list_mut, map_at, semantic_eq, str_at};
 use crate::validation::names;
 
 /// Maximum total size of the values in a ConfigMap or Secret.
@@ -20,7 +20,6 @@ pub const CONFIG_MAP: Strategy = Strategy {
 
 pub const SECRET: Strategy = Strategy {
     defaults: defaults::cluster::default_secret,
-    prepare_update: preserve_secret_type,
     validate: validate_secret,
     validate_update: validate_secret_update,
     selectable_fields: SECRET_SELECTABLE_FIELDS,
@@ -97,17 +96,6 @@ fn validate_immutable_data(new: &Value, old: &Value, fields: &[&str], errors: &m
 
 fn validate_config_map_update(new: &Value, old: &Value, errors: &mut Errors) {
     validate_immutable_data(new, old, &["data", "binaryData"], errors);
-}
-
-fn preserve_secret_type(secret: &mut Value, old: &Value) {
-    // If a PUT omits the type, defaulting has just set it to `Opaque`.
-    if secret["type"] == "Opaque"
-        && !str_at(old, &["type"]).is_empty()
-        && secret.get("type") != old.get("type")
-    {
-        let old_type = old["type"].clone();
-        set_at(secret, &["type"], old_type);
-    }
 }
 
 /// Names the ServiceAccount whose token a Secret holds.

@@ -89,7 +89,7 @@ pub fn validate_app_protocol(protocol: &FieldValue<'_>, errors: &mut Errors) {
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_PORTS: usize = 20_000;
 const MAX_ADDRESSES: usize = 100;
-const MAX_ZONE_HINTS: usize = 8;
+const MAX_HINTS: usize = 8;
 
 fn validate_endpoint_slice(obj: &Value, errors: &mut Errors) {
     let address_type = FieldValue::from_field(obj, "addressType");
@@ -152,16 +152,23 @@ fn validate_endpoint(endpoint: &FieldValue<'_>, address_type: &str, errors: &mut
             .get("nodeName")
             .check_format(errors, names::dns1123_subdomain);
     }
-    endpoint
-        .get("hostname")
-        .check_format_if_set(errors, names::dns1123_label);
-    let zones = endpoint.get("hints").get("forZones");
-    zones.check_max_items(errors, MAX_ZONE_HINTS);
+    if endpoint.get("hostname").is_set() {
+        endpoint
+            .get("hostname")
+            .check_format(errors, names::dns1123_label);
+    }
+    let hints = endpoint.get("hints");
+    validate_hints(&hints.get("forZones"), names::label_value, errors);
+    validate_hints(&hints.get("forNodes"), names::dns1123_subdomain, errors);
+}
+
+fn validate_hints(hints: &FieldValue<'_>, format: fn(&str) -> Vec<String>, errors: &mut Errors) {
+    hints.check_max_items(errors, MAX_HINTS);
     let mut seen = BTreeSet::new();
-    for zone in zones.items().map(|z| z.get("name")) {
-        if !seen.insert(zone.text()) {
-            errors.duplicate(&zone.path, zone.text());
+    for name in hints.items().map(|hint| hint.get("name")) {
+        if !seen.insert(name.text()) {
+            errors.duplicate(&name.path, name.text());
         }
-        zone.check_format(errors, names::label_value);
+        name.check_format(errors, format);
     }
 }

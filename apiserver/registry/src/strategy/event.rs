@@ -4,11 +4,20 @@ use serde_json::Value;
 
 use super::{DEFAULT_STRATEGY, DefaultGcPolicy, SelectableField, Strategy, conversion};
 use crate::field::{Errors, Path};
-use crate::json::str_at;
-use crate::validation::names::NameRule;
+use crate::json::{is_semantically_empty, str_at};
+use crate::validation::field_value::FieldValue;
+use crate::validation::names::{self, NameRule};
 
 /// How long an Event stays in the store.
 const TTL_SECONDS: u32 = 3600;
+
+/// The fields that only the core API can write, with their names there.
+const DEPRECATED_FIELDS: [(&str, &str); 4] = [
+    ("deprecatedFirstTimestamp", "firstTimestamp"),
+    ("deprecatedLastTimestamp", "lastTimestamp"),
+    ("deprecatedCount", "count"),
+    ("deprecatedSource", "source"),
+];
 
 /// The strategy for core/v1 Events.
 pub const CORE_V1: Strategy = Strategy {
@@ -130,42 +139,60 @@ fn validate_event_namespace(event: &Value, object_field: &str, errors: &mut Erro
     }
 }
 
+/// Validates the fields that an Event with an `eventTime` needs. The two APIs have different names
+/// for `controller` and `note`.
+fn validate_report(event: &Value, controller: &str, note: &str, errors: &mut Errors) {
+    FieldValue::from_field(event, controller).check_format(errors, names::qualified_name);
+    for field in [controller, "reportingInstance", "action", "reason"] {
+        FieldValue::from_field(event, field).check_required(errors);
+    }
+    for (field, max) in [
+        ("reportingInstance", 128),
+        ("action", 128),
+        ("reason", 128),
+        (note, 1024),
+    ] {
+        if str_at(event, &[field]).len() > max {
+            errors.invalid(
+                &Path::new(field),
+                "",
+                format!("can have at most {max} characters"),
+            );
+        }
+    }
+}
+
 fn validate_core_event(event: &Value, errors: &mut Errors) {
     validate_event_namespace(event, "involvedObject", errors);
+    if !event["eventTime"].is_null() {
+        validate_report(event, "reportingComponent", "message", errors);
+    }
 }
 
 fn validate_v1_event(event: &Value, errors: &mut Errors) {
     validate_event_namespace(event, "regarding", errors);
+    let series = FieldValue::from_field(event, "series");
+    if series.is_set() {
+        if series.get("count").int() < Some(2) {
+            errors.invalid(&series.path.child("count"), "", "must be at least 2");
+        }
+        series.get("lastObservedTime").check_required(errors);
+    }
 }
 
 fn validate_v1_event_create(event: &Value, errors: &mut Errors) {
     if event["eventTime"].is_null() {
         errors.required(&Path::new("eventTime"), "");
     }
-    for detail in crate::validation::names::qualified_name(str_at(event, &["reportingController"]))
-    {
-        errors.invalid(
-            &Path::new("reportingController"),
-            str_at(event, &["reportingController"]),
-            detail,
-        );
-    }
-    for (field, max) in [
-        ("reportingController", 128),
-        ("reportingInstance", 128),
-        ("action", 128),
-        ("reason", 128),
-    ] {
-        let text = str_at(event, &[field]);
-        let path = Path::new(field);
-        if text.is_empty() {
-            errors.required(&path, "");
-        } else if text.len() > max {
-            errors.invalid(&path, "", format!("can have at most {max} characters"));
+    validate_report(event, "reportingController", "note", errors);
+    for (field, core_field) in DEPRECATED_FIELDS {
+        if !is_semantically_empty(&event[field]) {
+            errors.invalid(
+                &Path::new(core_field),
+                "",
+                format!("{field} must not be set"),
+            );
         }
-    }
-    if str_at(event, &["note"]).len() > 1024 {
-        errors.invalid(&Path::new("note"), "", "can have at most 1024 characters");
     }
     let event_type = str_at(event, &["type"]);
     if !["Normal", "Warning"].contains(&event_type) {
@@ -178,6 +205,9 @@ fn validate_v1_event_create(event: &Value, errors: &mut Errors) {
 }
 
 fn validate_v1_event_update(new: &Value, old: &Value, errors: &mut Errors) {
+    for (field, core_field) in DEPRECATED_FIELDS {
+        errors.immutable(&Path::new(core_field), &new[field], &old[field]);
+    }
     for field in [
         "regarding",
         "related",

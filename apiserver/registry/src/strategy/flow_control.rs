@@ -1,6 +1,8 @@
 //! Strategies and validation for flow control (API Priority and Fairness): FlowSchemas and
 //! PriorityLevelConfigurations.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::{Strategy, WITH_SPEC_GENERATION};
@@ -13,11 +15,13 @@ use crate::validation::names;
 pub const FLOW_SCHEMA: Strategy = Strategy {
     defaults: defaults::cluster::default_flow_schema,
     validate: validate_flow_schema,
+    validate_status,
     ..WITH_SPEC_GENERATION
 };
 pub const PRIORITY_LEVEL: Strategy = Strategy {
     defaults: defaults::cluster::default_priority_level,
     validate: validate_priority_level,
+    validate_status,
     ..WITH_SPEC_GENERATION
 };
 
@@ -79,6 +83,28 @@ fn validate_flow_schema(s: &Value, errors: &mut Errors) {
                 "non-resource URLs",
                 errors,
             );
+            for url in r.get("nonResourceURLs").items() {
+                validate_url_pattern(&url, errors);
+            }
+        }
+    }
+}
+
+fn validate_url_pattern(url: &FieldValue<'_>, errors: &mut Errors) {
+    let text = url.text();
+    let prefix = text.strip_suffix("/*").unwrap_or(text);
+    let is_path = text.starts_with('/') && !text.contains("//") && !prefix.contains([' ', '*']);
+    if !is_path && text != "*" {
+        url.invalid(errors, "must be a path, such as '/healthz' or '/healthz/*'");
+    }
+}
+
+fn validate_status(new: &Value, _old: &Value, errors: &mut Errors) {
+    let mut seen = BTreeSet::new();
+    let conditions = FieldValue::from_field(new, "status").get("conditions");
+    for name in conditions.items().map(|condition| condition.get("type")) {
+        if name.check_required(errors) && !seen.insert(name.text()) {
+            name.duplicate(errors);
         }
     }
 }
@@ -244,6 +270,8 @@ fn validate_priority_level(object: &Value, errors: &mut Errors) {
 }
 
 const MAX_QUEUES: i64 = 10_000_000;
+/// The bits of a flow's hash from which shuffle sharding chooses its queues.
+const MAX_HASH_BITS: f64 = 60.0;
 
 fn validate_limited_config(limited: &FieldValue<'_>, errors: &mut Errors) {
     limited
@@ -276,6 +304,14 @@ fn validate_limited_config(limited: &FieldValue<'_>, errors: &mut Errors) {
     }
     if queues.int().is_some_and(|n| n > MAX_QUEUES) {
         queues.invalid(errors, format!("must not be greater than {MAX_QUEUES}"));
+    }
+    if let (Some(count), Some(chosen)) = (queues.value.as_f64(), hand_size.value.as_f64())
+        && count.log2() * chosen > MAX_HASH_BITS
+    {
+        hand_size.invalid(
+            errors,
+            format!("handSize times log2(queues) must be at most {MAX_HASH_BITS}"),
+        );
     }
     if hand_size.int() > queues.int() {
         hand_size.invalid(

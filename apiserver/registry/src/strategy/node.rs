@@ -9,6 +9,7 @@ use crate::defaults;
 use crate::field::{Errors, Path};
 use crate::json::{bool_at, is_semantically_empty, list_at, semantic_eq, set_at, str_at};
 use crate::validation::field_value::FieldValue;
+use crate::validation::pod::resources::validate_resource_quantity;
 use crate::validation::{names, net, status};
 
 pub const STRATEGY: Strategy = Strategy {
@@ -106,8 +107,8 @@ fn validate_node(node: &Value, errors: &mut Errors) {
     }
     for list in ["capacity", "allocatable"] {
         for (name, amount) in FieldValue::from_field(node, "status").get(list).entries() {
-            FieldValue::new(amount.value, Path::new("status").child(list).child(name))
-                .check_non_negative_quantity(errors);
+            let path = Path::new("status").child(list).child(name);
+            validate_resource_quantity(name, &FieldValue::new(amount.value, path), errors);
         }
     }
 }
@@ -122,6 +123,9 @@ fn validate_node_update(new: &Value, old: &Value, errors: &mut Errors) {
             &Path::new("spec.podCIDRs"),
             "node updates may not change podCIDR except from \"\" to valid",
         );
+    }
+    if new_spec["externalID"] != old_spec["externalID"] {
+        errors.forbidden(&Path::new("spec.externalID"), "field is immutable");
     }
     let old_provider_id = str_at(old_spec, &["providerID"]);
     if !old_provider_id.is_empty() && old_provider_id != str_at(new_spec, &["providerID"]) {

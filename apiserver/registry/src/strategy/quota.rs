@@ -249,10 +249,19 @@ fn validate_resource_quota(object: &Value, errors: &mut Errors) {
         }
     }
     let spec = FieldValue::from_field(object, "spec");
+    let limited: Vec<&str> = spec
+        .get("hard")
+        .entries()
+        .map(|(name, _)| name)
+        .filter(|name| {
+            resources::STANDARD_QUOTA_RESOURCES.contains(name)
+                || resources::is_quota_huge_pages(name)
+        })
+        .collect();
     let scopes = spec.get("scopes");
     let scope_names: Vec<&str> = scopes.items().map(|s| s.text()).collect();
     for scope in &scope_names {
-        validate_scope(scope, &scopes, &scopes, &spec, errors);
+        validate_scope(scope, &scopes, &scopes, &limited, errors);
     }
     validate_no_conflicting_scopes(&scope_names, &scopes, &scopes, errors);
     let selector = spec.get("scopeSelector");
@@ -268,7 +277,7 @@ fn validate_resource_quota(object: &Value, errors: &mut Errors) {
                 expressions.path.child("scopeName"),
             ),
             &FieldValue::new(selector.value, expressions.path.clone()),
-            &spec,
+            &limited,
             errors,
         );
         validate_scope_requirement(&requirement, &expressions, errors);
@@ -277,25 +286,20 @@ fn validate_resource_quota(object: &Value, errors: &mut Errors) {
     validate_no_conflicting_scopes(&selected_scopes, &expressions, &scopes, errors);
 }
 
-/// Validates that `scope` is known and supports every standard resource in `spec.hard`. The two
+/// Validates that `scope` is known and supports every standard resource in `limited`. The two
 /// failures are reported at `unknown_at` and `unsupported_at`.
 fn validate_scope(
     scope: &str,
     unknown_at: &FieldValue<'_>,
     unsupported_at: &FieldValue<'_>,
-    spec: &FieldValue<'_>,
+    limited: &[&str],
     errors: &mut Errors,
 ) {
     let Some((_, supported)) = SCOPE_RESOURCES.iter().find(|(s, _)| *s == scope) else {
         return unknown_at.invalid(errors, "unsupported scope");
     };
-    for name in resources::STANDARD_QUOTA_RESOURCES
-        .iter()
-        .filter(|name| spec.value["hard"].get(**name).is_some())
-    {
-        if !supported.contains(name) {
-            unsupported_at.invalid(errors, "unsupported scope applied to resource");
-        }
+    if limited.iter().any(|name| !supported.contains(name)) {
+        unsupported_at.invalid(errors, "unsupported scope applied to resource");
     }
 }
 

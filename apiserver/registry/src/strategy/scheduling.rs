@@ -1,5 +1,9 @@
 //! Strategies and validation for PodDisruptionBudgets, PriorityClasses and RuntimeClasses.
 
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
 use super::workload::{validate_at_most_100_percent, validate_int_or_percent};
 use super::{DEFAULT_STRATEGY, GenerationPolicy, STATUS_WRITES_METADATA, Strategy};
 use crate::defaults;
@@ -86,9 +90,11 @@ pub const RUNTIME_CLASS: Strategy = Strategy {
     allow_unconditional_update: false,
     validate: |class, errors| {
         FieldValue::from_field(class, "handler").check_format(errors, names::dns1123_label);
-        // Upstream leaves `podFixed` out of the path.
-        resources::validate_overhead(
-            &FieldValue::new(&class["overhead"]["podFixed"], Path::new("overhead")),
+        // Upstream validates the overhead as limits, and leaves `podFixed` out of the path.
+        let overhead = json!({"limits": class["overhead"]["podFixed"]});
+        resources::validate_container_resources(
+            &FieldValue::new(&overhead, Path::new("overhead")),
+            &BTreeSet::new(),
             errors,
         );
         let scheduling = FieldValue::from_field(class, "scheduling");

@@ -13,7 +13,7 @@ use crate::validation::field_value::FieldValue;
 use crate::validation::meta::validate_label_selector;
 use crate::validation::pod::formats::validate_in_tree_source;
 use crate::validation::pod::volumes::{is_pv_source, validate_csi_driver_name};
-use crate::validation::pv::validate_pv_spec;
+use crate::validation::pv::{validate_inline_pv_spec, validate_pv_spec};
 use crate::validation::pvc::validate_pvc_spec;
 use crate::validation::{names, status};
 
@@ -112,6 +112,15 @@ pub const VOLUME_ATTACHMENT: Strategy = Strategy {
     allow_unconditional_update: false,
     return_deleted_object: true,
     validate: validate_volume_attachment,
+    validate_status: |new, _, errors| {
+        let status = FieldValue::from_field(new, "status");
+        for field in ["attachError", "detachError"] {
+            status
+                .get(field)
+                .get("errorCode")
+                .check_non_negative(errors);
+        }
+    },
     validate_update: |new, old, errors| {
         errors.immutable(&Path::new("spec"), &new["spec"], &old["spec"])
     },
@@ -390,8 +399,10 @@ fn validate_storage_class(class: &Value, errors: &mut Errors) {
     }
     FieldValue::from_field(class, "volumeBindingMode")
         .check_one_of(errors, &["Immediate", "WaitForFirstConsumer"]);
+    // Upstream reports an empty term as a duplicate, too.
+    let mut terms = BTreeSet::from([BTreeMap::new()]);
     for term in FieldValue::from_field(class, "allowedTopologies").items() {
-        let mut seen = BTreeSet::new();
+        let mut seen = BTreeMap::new();
         for requirement in term.get("matchLabelExpressions").items() {
             let key = requirement.get("key");
             let values = requirement.get("values");
@@ -404,9 +415,13 @@ fn validate_storage_class(class: &Value, errors: &mut Errors) {
                 .filter(|(i, v)| values.list()[..*i].contains(v.value))
                 .for_each(|(_, v)| v.duplicate(errors));
             key.check_format(errors, names::qualified_name);
-            if !seen.insert(key.text()) {
+            let values = BTreeSet::from_iter(values.items().map(|value| value.text()));
+            if seen.insert(key.text(), values).is_some() {
                 key.duplicate(errors);
             }
+        }
+        if !terms.insert(seen) {
+            errors.duplicate(&term.path.child("matchLabelExpressions"), "");
         }
     }
 }
@@ -543,7 +558,8 @@ fn validate_volume_attachment(object: &Value, errors: &mut Errors) {
         (true, false) if name.text().is_empty() => {
             name.required(errors, "must specify non empty persistentVolumeName")
         }
-        _ => {}
+        (true, false) => name.check_format(errors, names::dns1123_subdomain),
+        (false, true) => validate_inline_pv_spec(&inline, errors),
     }
 }
 

@@ -100,6 +100,8 @@ pub const CONTROLLER_REVISION: Strategy = Strategy {
         let data = FieldValue::from_field(obj, "data");
         if !data.is_set() {
             data.required(errors, "data is mandatory");
+        } else if !data.value.is_object() {
+            data.required(errors, "must be a JSON object");
         }
         FieldValue::from_field(obj, "revision").check_non_negative(errors);
     },

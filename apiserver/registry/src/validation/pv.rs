@@ -68,3 +68,26 @@ pub fn validate_pv_spec(spec: &FieldValue<'_>, errors: &mut Errors) {
         }
     }
 }
+
+/// Validates the spec in a VolumeAttachment that stands for an in-tree volume of a pod.
+pub(crate) fn validate_inline_pv_spec(spec: &FieldValue<'_>, errors: &mut Errors) {
+    validate_access_modes(spec, "", errors);
+    volumes::validate_volume_source(spec, true, errors);
+    if !spec.get("csi").is_set() {
+        spec.get("csi").required(errors, "");
+    }
+    for field in ["claimRef", "capacity", "nodeAffinity", "storageClassName"].map(|f| spec.get(f)) {
+        if field.is_set() {
+            field.forbidden(errors, "must not be set for an inline volume");
+        }
+    }
+    for (name, allowed) in [
+        ("persistentVolumeReclaimPolicy", "Retain"),
+        ("volumeMode", "Filesystem"),
+    ] {
+        let field = spec.get(name);
+        if field.is_set() && field.text() != allowed {
+            field.forbidden(errors, &format!("must be {allowed} for an inline volume"));
+        }
+    }
+}

@@ -278,6 +278,11 @@ fn pod_formats_validation_cases() {
 }
 
 #[test]
+fn rare_fields_validation_cases() {
+    run_table("rare_fields", include_str!("../mistakes/rare_fields.txt"));
+}
+
+#[test]
 fn status_validation_cases() {
     run_table("statuses", include_str!("../mistakes/statuses.txt"));
 }

@@ -48,6 +48,11 @@ pub(super) fn validate_claim_template(template: &Value, errors: &mut Errors) {
         &metadata.path.child("annotations"),
         errors,
     );
+    for (field, _) in metadata.entries() {
+        if !["labels", "annotations"].contains(&field) {
+            metadata.get(field).forbidden(errors, "cannot be set");
+        }
+    }
     validate_claim_spec(&claim_spec, errors);
 }
 

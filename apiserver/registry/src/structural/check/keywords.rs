@@ -139,7 +139,7 @@ fn check_basic_keywords(schema: &Value, context: NodeContext, path: &Path, error
         );
     }
     for keyword in UNSUPPORTED_KEYWORDS {
-        if !crate::json::is_semantically_empty(&schema[keyword]) && schema[keyword] != "" {
+        if !schema[keyword].is_null() && schema[keyword] != "" {
             errors.forbidden(&path.child(keyword), format!("{keyword} is not supported"));
         }
     }

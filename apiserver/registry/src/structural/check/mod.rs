@@ -83,7 +83,7 @@ fn check_root(schema: &Value, path: &Path, has_status: bool, errors: &mut Errors
         .as_object()
         .into_iter()
         .flatten()
-        .any(|(keyword, value)| is_set(value) && !is_allowed(keyword))
+        .any(|(keyword, value)| (is_set(value) || keyword == "default") && !is_allowed(keyword))
     {
         let names: Vec<&str> = ALLOWED_ROOT_KEYWORDS
             .iter()

@@ -49,7 +49,7 @@ const INTEGER_RESOURCES: &[&str] = &[
 
 /// Returns whether a resource is native to Kubernetes: its name has no domain, or a `kubernetes.io`
 /// domain.
-fn is_native(name: &str) -> bool {
+pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
@@ -66,7 +66,7 @@ pub fn can_overcommit(name: &str) -> bool {
     is_native(name) && !name.starts_with(HUGE_PAGES_PREFIX)
 }
 
-fn is_quota_huge_pages(name: &str) -> bool {
+pub(crate) fn is_quota_huge_pages(name: &str) -> bool {
     name.starts_with(HUGE_PAGES_PREFIX) || name.starts_with("requests.hugepages-")
 }
 

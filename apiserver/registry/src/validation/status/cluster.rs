@@ -131,6 +131,16 @@ pub fn validate_pvc_status(new: &Value, _old: &Value, errors: &mut Errors) {
         .get("allocatedResourceStatuses")
         .entries()
         .for_each(|(_, state)| state.check_one_of_if_set(errors, RESIZE_STATUSES));
+    for map in ["allocatedResources", "allocatedResourceStatuses"].map(|field| status.get(field)) {
+        for (name, _) in map.entries() {
+            for detail in names::qualified_name(name) {
+                errors.invalid(&map.path, name, detail);
+            }
+            if resources::is_native(name) && name != "storage" {
+                errors.unsupported(&map.path, name, &["storage"]);
+            }
+        }
+    }
 }
 
 /// Validates a list of `metav1.Condition`.
@@ -149,6 +159,18 @@ pub(crate) fn validate_conditions(conditions: &FieldValue<'_>, errors: &mut Erro
             .get("observedGeneration")
             .check_non_negative(errors);
         condition.get("lastTransitionTime").check_required(errors);
-        condition.get("reason").check_required(errors);
+        let reason = condition.get("reason");
+        if reason.check_required(errors) && !is_condition_reason(reason.text()) {
+            reason.invalid(errors, "must be an identifier, such as 'MyReason'");
+        }
     }
+}
+
+/// Commas and colons can join several reasons.
+fn is_condition_reason(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && !text.ends_with([',', ':'])
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_,:".contains(c))
 }
