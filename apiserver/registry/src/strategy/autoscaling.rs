@@ -21,10 +21,17 @@ pub const V2: Strategy = Strategy {
 /// The strategy for `autoscaling/v1`, which is converted to and from v2.
 pub const V1: Strategy = Strategy {
     defaults: defaults::cluster::default_hpa_v1,
-    to_stored: Some(conversion::hpa_to_v2),
+    validate: |hpa, errors| validate_hpa(&to_defaulted_v2(hpa.clone()), errors),
+    to_stored: Some(to_defaulted_v2),
     from_stored: Some(conversion::hpa_from_v2),
     ..V2
 };
+
+fn to_defaulted_v2(v1: Value) -> Value {
+    let mut hpa = conversion::hpa_to_v2(v1);
+    defaults::cluster::default_hpa_v2(&mut hpa);
+    hpa
+}
 
 fn validate_hpa(hpa: &Value, errors: &mut Errors) {
     let spec = FieldValue::from_field(hpa, "spec");
@@ -45,10 +52,6 @@ fn validate_hpa(hpa: &Value, errors: &mut Errors) {
             max.int().unwrap_or(0),
             "must be greater than or equal to `minReplicas`",
         );
-    }
-    if let Some(percent @ ..=0) = spec.get("targetCPUUtilizationPercentage").int() {
-        let path = spec.path.child("targetCPUUtilizationPercentage");
-        errors.invalid(&path, percent, "must be greater than 0");
     }
     let target = spec.get("scaleTargetRef");
     validate_cross_version_reference(&target, errors);

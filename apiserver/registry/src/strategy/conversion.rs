@@ -4,6 +4,9 @@
 use kontiki_base::object::Gvk;
 use serde_json::{Map, Value, json};
 
+use super::hpa_annotations::{
+    CURRENT, TARGET, behavior_to_v1, behavior_to_v2, metrics_to_v1, metrics_to_v2,
+};
 use crate::json::{at, ensure_map, list_at, remove_at, set_at};
 use crate::schema::normalize_and_prune;
 
@@ -60,12 +63,19 @@ fn is_cpu_utilization(metric: &Value) -> bool {
         && !metric["resource"]["target"]["averageUtilization"].is_null()
 }
 
+fn is_current_cpu(metric: &Value) -> bool {
+    metric["resource"]["name"] == "cpu"
+        && !metric["resource"]["current"]["averageUtilization"].is_null()
+}
+
 /// Converts a HorizontalPodAutoscaler from `autoscaling/v1` to v2.
 pub fn hpa_to_v2(mut hpa: Value) -> Value {
     set_at(&mut hpa, &["apiVersion"], json!("autoscaling/v2"));
-    let mut metrics = take_annotation(&mut hpa, METRICS_ANNOTATION, &["spec", "metrics"])
-        .and_then(|m| m.as_array().cloned())
-        .unwrap_or_default();
+    let mut metrics = take_annotation(&mut hpa, METRICS_ANNOTATION, &["spec", "metrics"], |v1| {
+        metrics_to_v2(v1, TARGET)
+    })
+    .and_then(|m| m.as_array().cloned())
+    .unwrap_or_default();
     if let Some(percent) = remove_at(&mut hpa, &["spec", "targetCPUUtilizationPercentage"]) {
         let target = json!({"type": "Utilization", "averageUtilization": percent});
         metrics.insert(
@@ -76,17 +86,25 @@ pub fn hpa_to_v2(mut hpa: Value) -> Value {
     if !metrics.is_empty() {
         set_at(&mut hpa, &["spec", "metrics"], json!(metrics));
     }
-    if let Some(behavior) = take_annotation(&mut hpa, BEHAVIOR_ANNOTATION, &["spec", "behavior"]) {
+    if let Some(behavior) = take_annotation(
+        &mut hpa,
+        BEHAVIOR_ANNOTATION,
+        &["spec", "behavior"],
+        behavior_to_v2,
+    ) {
         set_at(&mut hpa, &["spec", "behavior"], behavior);
     }
     let mut current = take_annotation(
         &mut hpa,
         CURRENT_METRICS_ANNOTATION,
         &["status", "currentMetrics"],
+        |v1| metrics_to_v2(v1, CURRENT),
     )
     .and_then(|m| m.as_array().cloned())
     .unwrap_or_default();
-    if let Some(percent) = remove_at(&mut hpa, &["status", "currentCPUUtilizationPercentage"]) {
+    if let Some(percent) = remove_at(&mut hpa, &["status", "currentCPUUtilizationPercentage"])
+        && !current.iter().any(is_current_cpu)
+    {
         let value = json!({"averageUtilization": percent});
         current.insert(
             0,
@@ -96,9 +114,12 @@ pub fn hpa_to_v2(mut hpa: Value) -> Value {
     if !current.is_empty() {
         set_at(&mut hpa, &["status", "currentMetrics"], json!(current));
     }
-    if let Some(conditions) =
-        take_annotation(&mut hpa, CONDITIONS_ANNOTATION, &["status", "conditions"])
-    {
+    if let Some(conditions) = take_annotation(
+        &mut hpa,
+        CONDITIONS_ANNOTATION,
+        &["status", "conditions"],
+        std::convert::identity,
+    ) {
         set_at(&mut hpa, &["status", "conditions"], conditions);
     }
     hpa
@@ -124,16 +145,16 @@ pub fn hpa_from_v2(mut hpa: Value) -> Value {
         .filter(|(i, _)| Some(*i) != cpu_index)
         .map(|(_, metric)| metric)
         .collect();
-    set_annotation_unless_empty(&mut hpa, METRICS_ANNOTATION, json!(other_metrics));
+    set_annotation_unless_empty(
+        &mut hpa,
+        METRICS_ANNOTATION,
+        metrics_to_v1(json!(other_metrics), TARGET),
+    );
     let behavior = remove_at(&mut hpa, &["spec", "behavior"]).unwrap_or_default();
-    set_annotation_unless_empty(&mut hpa, BEHAVIOR_ANNOTATION, behavior);
+    set_annotation_unless_empty(&mut hpa, BEHAVIOR_ANNOTATION, behavior_to_v1(behavior));
     let current = list_at(&hpa, &["status", "currentMetrics"]).to_vec();
     remove_at(&mut hpa, &["status", "currentMetrics"]);
-    let is_current_cpu = |metric: &&Value| {
-        metric["resource"]["name"] == "cpu"
-            && !metric["resource"]["current"]["averageUtilization"].is_null()
-    };
-    if let Some(metric) = current.iter().find(is_current_cpu) {
+    if let Some(metric) = current.iter().find(|metric| is_current_cpu(metric)) {
         let percent = metric["resource"]["current"]["averageUtilization"].clone();
         set_at(
             &mut hpa,
@@ -141,11 +162,11 @@ pub fn hpa_from_v2(mut hpa: Value) -> Value {
             percent,
         );
     }
-    let other_metrics: Vec<&Value> = current
-        .iter()
-        .filter(|metric| !is_current_cpu(metric))
-        .collect();
-    set_annotation_unless_empty(&mut hpa, CURRENT_METRICS_ANNOTATION, json!(other_metrics));
+    set_annotation_unless_empty(
+        &mut hpa,
+        CURRENT_METRICS_ANNOTATION,
+        metrics_to_v1(json!(current), CURRENT),
+    );
     let conditions = remove_at(&mut hpa, &["status", "conditions"]).unwrap_or_default();
     set_annotation_unless_empty(&mut hpa, CONDITIONS_ANNOTATION, conditions);
     hpa
@@ -154,7 +175,12 @@ pub fn hpa_from_v2(mut hpa: Value) -> Value {
 /// Removes and decodes the annotation that holds the v2 field at `path`. As in Kubernetes, an
 /// annotation that does not decode as that field is dropped, because storing it would make the
 /// object unreadable for typed clients.
-fn take_annotation(hpa: &mut Value, key: &str, path: &[&str]) -> Option<Value> {
+fn take_annotation(
+    hpa: &mut Value,
+    key: &str,
+    path: &[&str],
+    to_v2: fn(Value) -> Value,
+) -> Option<Value> {
     let text = remove_at(hpa, &["metadata", "annotations", key])?;
     if hpa["metadata"]["annotations"]
         .as_object()
@@ -163,7 +189,11 @@ fn take_annotation(hpa: &mut Value, key: &str, path: &[&str]) -> Option<Value> {
         remove_at(hpa, &["metadata", "annotations"]);
     }
     let mut v2 = json!({});
-    set_at(&mut v2, path, serde_json::from_str(text.as_str()?).ok()?);
+    set_at(
+        &mut v2,
+        path,
+        to_v2(serde_json::from_str(text.as_str()?).ok()?),
+    );
     normalize_and_prune(
         &Gvk::from_api_version("autoscaling/v2", "HorizontalPodAutoscaler"),
         &mut v2,

@@ -5,7 +5,7 @@
 //! in [`table`].
 //!
 //! - [`table`], [`conversion`]: the strategy and storage version of each kind, and conversion
-//!   between versions.
+//!   between versions. `hpa_annotations` has the formats that `autoscaling/v1` uses.
 //! - Workloads: [`pod`], [`workload`], [`batch`], [`autoscaling`], [`scheduling`].
 //! - Networking: [`service`], [`endpoints`], [`network`], [`ip_address`].
 //! - Configuration, storage and devices: [`config`], [`storage`], [`device`].
@@ -27,6 +27,7 @@ pub mod device;
 pub mod endpoints;
 pub mod event;
 pub mod flow_control;
+mod hpa_annotations;
 pub mod ip_address;
 pub mod lease;
 pub mod namespace;

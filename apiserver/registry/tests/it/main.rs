@@ -10,6 +10,7 @@ mod field_paths;
 mod fuzz;
 mod go_compatibility;
 mod golden;
+mod hpa_annotations;
 mod quota_usage;
 mod replay;
 mod resource_types;

@@ -68,7 +68,8 @@ fn either_pod_cidr_field_sets_both() {
 
 #[test]
 fn v1_hpa_with_other_metrics_gets_no_cpu_target() {
-    let metrics = json!([{"type": "Resource", "resource": {"name": "memory"}}]).to_string();
+    let memory = json!({"name": "memory", "targetAverageValue": "1Gi"});
+    let metrics = json!([{"type": "Resource", "resource": memory}]).to_string();
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"});
     let hpa = json!({
         "metadata": {"annotations": {"autoscaling.alpha.kubernetes.io/metrics": metrics}},

@@ -24,8 +24,6 @@ const KNOWN_DIFFERENCES: &[&str] = &[
     "provided port is not in the valid range",
     // Kontiki sets the condition of a local APIService after the create.
     "APIService.status.conditions is null",
-    // See docs/limits.md.
-    "autoscaling.alpha.kubernetes.io/current-metrics",
     // Kubernetes 1.34 lacks these fields and checks.
     "HorizontalPodAutoscaler.metadata.generation",
     "CSINode.status is {}",
@@ -85,6 +83,13 @@ impl Report {
                 a.iter()
                     .zip(b)
                     .for_each(|(a, b)| self.diff(request, path, a, b));
+            }
+            // These annotations hold JSON, in which the order of the fields does not matter.
+            (Value::String(a), Value::String(b))
+                if path.ends_with("metrics") && a.starts_with('[') =>
+            {
+                let [a, b]: [Value; 2] = [a, b].map(|text| serde_json::from_str(text).unwrap());
+                self.diff(request, path, &a, &b);
             }
             // kube-apiserver returns an empty list as null once it has stored it.
             (Value::Array(list), Value::Null) | (Value::Null, Value::Array(list))
