@@ -15,6 +15,8 @@ use crate::error::Result;
 
 /// The group of all authenticated users.
 const AUTHENTICATED_GROUP: &str = "system:authenticated";
+/// The attribute of a certificate's subject that holds the UID of a Kubernetes user.
+const UID_ATTRIBUTE: &str = "1.3.6.1.4.1.57683.2";
 
 /// Static bearer tokens, configured at startup.
 #[derive(Default)]
@@ -56,7 +58,7 @@ pub(crate) fn authenticated_user(name: String, mut groups: Vec<String>) -> User 
 }
 
 /// Returns the user of a verified client certificate: CN is the name, and each O is a group. `None`
-/// if there is no CN.
+/// if there is no CN, or if the UID is empty or ambiguous.
 pub(crate) fn user_from_certificate(der: &[u8]) -> Option<User> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     let subject = certificate.subject();
@@ -66,7 +68,18 @@ pub(crate) fn user_from_certificate(der: &[u8]) -> Option<User> {
         .filter_map(|o| o.as_str().ok())
         .map(str::to_owned)
         .collect();
-    (!name.is_empty()).then(|| authenticated_user(name, groups))
+    let mut uids = subject
+        .iter_attributes()
+        .filter(|attribute| attribute.attr_type().to_id_string() == UID_ATTRIBUTE);
+    let uid = match (uids.next(), uids.next()) {
+        (None, _) => "",
+        (Some(uid), None) => uid.as_str().ok().filter(|uid| !uid.is_empty())?,
+        (Some(_), Some(_)) => return None,
+    };
+    (!name.is_empty()).then(|| User {
+        uid: uid.into(),
+        ..authenticated_user(name, groups)
+    })
 }
 
 /// Returns a certificate's `notAfter`, in seconds since the epoch.

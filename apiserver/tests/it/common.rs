@@ -62,6 +62,11 @@ impl Pki {
                 .distinguished_name
                 .push(DnType::OrganizationName, *group);
         }
+        self.sign(&params)
+    }
+
+    /// Like [`Self::issue`], for any subject.
+    pub(crate) fn sign(&self, params: &CertificateParams) -> (String, String) {
         let key = KeyPair::generate().unwrap();
         let cert = params.signed_by(&key, &self.ca).unwrap();
         (cert.pem(), key.serialize_pem())

@@ -15,6 +15,7 @@ mod authorization_webhook;
 mod body_limits;
 mod bootstrap;
 mod bootstrap_tokens;
+mod certificate_users;
 mod common;
 mod component_statuses;
 mod connections;
