@@ -148,6 +148,12 @@ fn with_status_and_finalizer(live: &Value, naming: &NamingDecision, now: &str) -
         &["status", "acceptedNames"],
         naming.accepted.clone(),
     );
+    // The conditions get none, because servers of an earlier version would remove it again.
+    json::set_at(
+        &mut new,
+        &["status", "observedGeneration"],
+        live["metadata"]["generation"].clone(),
+    );
     let names = match &naming.conflict {
         None => condition("NamesAccepted", "True", "NoConflicts", "no conflicts found"),
         Some((reason, message)) => condition("NamesAccepted", "False", reason, message),

@@ -20,6 +20,7 @@ mod common;
 mod component_statuses;
 mod connections;
 mod conversion;
+mod crd_observed_generation;
 mod crds;
 mod csr;
 mod custom_status;

@@ -17,7 +17,10 @@ pub const STRATEGY: Strategy = Strategy {
     defaults: defaults::cluster::default_crd,
     allow_unconditional_update: false,
     prepare_create: record_stored_version,
-    prepare_update: |new, _| record_stored_version(new),
+    prepare_update: |new, old| {
+        record_stored_version(new);
+        advance_observed_generation(new, old);
+    },
     validate_create: |new, errors| {
         validate_crd(new, errors);
         if errors.is_empty() {
@@ -58,6 +61,18 @@ pub const STRATEGY: Strategy = Strategy {
     },
     ..WITH_SPEC_GENERATION
 };
+
+/// The CRD controller decides only on names, so the status stays current through any other change.
+/// A write just for `observedGeneration` would conflict with the client's next update.
+fn advance_observed_generation(new: &mut Value, old: &Value) {
+    if let Some(observed) = old["status"]["observedGeneration"].as_i64()
+        && old["metadata"]["generation"] == observed
+        && new["spec"]["names"] == old["spec"]["names"]
+        && new["spec"] != old["spec"]
+    {
+        new["status"]["observedGeneration"] = json!(observed.saturating_add(1));
+    }
+}
 
 /// Returns whether the CRD has the `Established` condition, meaning that its kinds are or were
 /// served.
