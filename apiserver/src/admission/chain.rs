@@ -15,6 +15,7 @@ use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::dynamic_admission::matching::Operation;
 use kontiki_registry::resource_type::Subresource;
 use kontiki_registry::status::Status;
+use kontiki_registry::write_preconditions::WriteVerb;
 use kontiki_registry::{disabled_fields, json};
 use serde_json::Value;
 
@@ -80,8 +81,8 @@ pub(crate) struct Attributes<'a> {
     /// For a create, the name may be empty and is then taken from the object.
     pub(crate) target: &'a Target,
     pub(crate) subresource: Option<&'a Subresource>,
-    /// The object comes from server-side apply and already has its managed fields.
-    pub(crate) is_apply: bool,
+    /// An object from server-side apply already has its managed fields.
+    pub(crate) verb: WriteVerb,
     pub(crate) options: &'a WriteOptions,
 }
 
@@ -112,7 +113,7 @@ impl AdmissionChain {
         let Attributes {
             user,
             target,
-            is_apply,
+            verb,
             options,
             ..
         } = attributes;
@@ -122,7 +123,7 @@ impl AdmissionChain {
         let suffix = self.env.random_name_suffix();
         let request = attributes.to_admission_request(&suffix);
         (resource_type.strategy.defaults)(&mut object);
-        if !is_apply {
+        if verb != WriteVerb::Apply {
             // Track fields before admission, so that the fields that admission adds have no
             // manager. Otherwise, an apply that omits them would remove them.
             field_manager::track_update(
@@ -244,7 +245,7 @@ impl AdmissionChain {
             user,
             target,
             subresource,
-            is_apply,
+            verb,
             options,
         } = attributes;
         let resource_type = &target.resource_type;
@@ -286,7 +287,7 @@ impl AdmissionChain {
             .await?;
         inputs.mutate_update(&request, &mut object, old)?;
         codec::prune_empty_metadata(&mut object);
-        if !is_apply {
+        if verb != WriteVerb::Apply {
             let track_fields = |object: &mut Value| {
                 field_manager::track_update(
                     resource_type,
@@ -307,6 +308,12 @@ impl AdmissionChain {
         }
 
         inputs.validate(&request, &object, Some(old), &options.warnings)?;
+        if resource_type.group == "resource.k8s.io"
+            && resource_type.kind == "ResourceClaim"
+            && subresource.is_some()
+        {
+            Box::pin(self.authorize_claim_status(user, verb, target, &object, old)).await?;
+        }
         self.admit_security_write(&request, target, &mut object, Some(old), options)
             .await?;
         check_depth(&object)?;

@@ -5,7 +5,7 @@
 //! - `chain`: runs the plugins in order, and is the only source of [`Admitted`].
 //! - `inputs`: reads the objects that the built-in plugins need.
 //! - `object_checks`, `field_manager`: the checks and the field ownership of every object.
-//! - `security`, `csr`, `pod_certificates`: the plugins that guard privileges.
+//! - `security`, `csr`, `pod_certificates`, `claim_status`: the plugins that guard privileges.
 //! - `settings`, `event_rate_limit`, `owner_references`: the plugins that flags turn on.
 //! - `experiments`: validates chaos experiments.
 //! - `config`: the configured webhooks, policies and bindings.
@@ -14,6 +14,7 @@
 //! - `error`: why a webhook or a policy could not be run.
 
 pub(crate) mod chain;
+mod claim_status;
 pub(crate) mod config;
 mod csr;
 mod dispatcher;

@@ -13,12 +13,11 @@ use kontiki_registry::validation::names;
 
 use crate::error::Result;
 use crate::request::path;
+use crate::request::user::NODE_NAME_EXTRA;
 
 const AUTHENTICATION_GROUP: &str = "authentication.k8s.io";
 /// The rest of the header name is the percent-encoded key of a user extra.
 const EXTRA_HEADER_PREFIX: &str = "impersonate-extra-";
-/// The user extra in a service account token that holds the name of its pod's node.
-const NODE_NAME_EXTRA: &str = "authentication.kubernetes.io/node-name";
 /// With at least this many groups or extras, a constrained mode first checks the name `*`, as
 /// kube-apiserver does.
 const WILDCARD_THRESHOLD: usize = 4;

@@ -4,6 +4,9 @@ use std::net::SocketAddr;
 
 use kontiki_registry::authz::User;
 
+/// The extra attribute of a service account that names the node of its pod.
+pub(crate) const NODE_NAME_EXTRA: &str = "authentication.kubernetes.io/node-name";
+
 /// The user who made a request. Stored in the extensions of every REST and gRPC request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller(pub User);

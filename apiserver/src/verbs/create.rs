@@ -130,7 +130,11 @@ impl Verbs {
             user,
             target: &new.target,
             subresource: None,
-            is_apply: new.is_apply,
+            verb: if new.is_apply {
+                WriteVerb::Apply
+            } else {
+                WriteVerb::Create
+            },
             options,
         };
         let AdmittedObject {

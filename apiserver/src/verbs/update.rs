@@ -259,7 +259,7 @@ impl Verbs {
             user,
             target,
             subresource: subresource.as_ref(),
-            is_apply: *verb == WriteVerb::Apply,
+            verb: *verb,
             options,
         };
         let new = self.admission.admit_update(attributes, object, old).await?;

@@ -16,6 +16,7 @@ mod body_limits;
 mod bootstrap;
 mod bootstrap_tokens;
 mod certificate_users;
+mod claim_status_permissions;
 mod common;
 mod component_statuses;
 mod connections;
