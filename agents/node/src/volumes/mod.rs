@@ -71,4 +71,5 @@ pub use remove::{release, remove};
 pub use stats::pvc_usage;
 pub(crate) use stats::volume_state;
 pub(crate) use subpath::open_beneath;
+pub(crate) use token::request as request_token;
 pub use trash::{SpaceCheck, TRASH_DIR};

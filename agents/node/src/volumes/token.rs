@@ -99,7 +99,7 @@ pub(super) async fn get_or_renew(
 }
 
 /// Requests a token for the pod's service account, bound to the pod.
-pub(super) async fn request(
+pub(crate) async fn request(
     pod: &Pod,
     audience: Option<&str>,
     expiration_seconds: i64,
