@@ -1,4 +1,8 @@
-//! Parses CRI log records and formats them for the client.
+//! Parses log records, in the CRI's or Docker's format, and formats them for the client.
+
+use std::borrow::Cow;
+
+use serde::Deserialize;
 
 use super::LogOptions;
 use crate::time::parse_nanos;
@@ -7,25 +11,49 @@ use crate::time::parse_nanos;
 /// discarded.
 const MAX_RECORD_BYTES: usize = 1 << 20;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Record<'a> {
-    time: &'a [u8],
-    stream: &'a [u8],
+    time: Cow<'a, [u8]>,
+    stream: Cow<'a, [u8]>,
     /// Whether the text continues in the next record.
     partial: bool,
-    text: &'a [u8],
+    text: Cow<'a, [u8]>,
+}
+
+/// A line of Docker's `json-file` log driver, as cri-dockerd exposes it.
+#[derive(Deserialize)]
+struct DockerRecord {
+    time: String,
+    stream: String,
+    #[serde(default)]
+    log: String,
+}
+
+fn parse_docker_record(line: &[u8]) -> Option<Record<'static>> {
+    let record: DockerRecord = serde_json::from_slice(line).ok()?;
+    let mut text = record.log.into_bytes();
+    Some(Record {
+        time: record.time.into_bytes().into(),
+        stream: record.stream.into_bytes().into(),
+        partial: text.pop_if(|last| *last == b'\n').is_none(),
+        text: text.into(),
+    })
 }
 
 fn parse_record(line: &[u8]) -> Option<Record<'_>> {
+    if line.starts_with(b"{") {
+        return parse_docker_record(line);
+    }
     let mut parts = line.splitn(4, |b| *b == b' ');
     let time = parts.next()?;
-    let stream = parts.next()?;
+    let stream = parts
+        .next()
+        .filter(|s| matches!(*s, b"stdout" | b"stderr"))?;
     let tag = parts.next()?;
     Some(Record {
-        time,
-        stream,
+        time: time.into(),
+        stream: stream.into(),
         partial: tag.first() == Some(&b'P'),
-        text: parts.next().unwrap_or_default(),
+        text: parts.next().unwrap_or_default().into(),
     })
 }
 
@@ -92,9 +120,9 @@ impl LogFormatter {
             .options
             .stream
             .as_ref()
-            .is_none_or(|s| s.as_bytes() == record.stream);
+            .is_none_or(|s| s.as_bytes() == &*record.stream);
         let is_recent = self.options.since_ns.is_none_or(|since| {
-            std::str::from_utf8(record.time)
+            std::str::from_utf8(&record.time)
                 .ok()
                 .and_then(parse_nanos)
                 .is_none_or(|t| t >= since)
@@ -103,10 +131,10 @@ impl LogFormatter {
             return;
         }
         if self.options.timestamps && !self.in_partial_line {
-            write_timestamp(record.time, out);
+            write_timestamp(&record.time, out);
             out.push(b' ');
         }
-        out.extend_from_slice(record.text);
+        out.extend_from_slice(&record.text);
         if !record.partial {
             out.push(b'\n');
         }
@@ -117,8 +145,9 @@ impl LogFormatter {
 /// Returns the offset at which the last `lines` lines of a log begin.
 pub(super) fn tail_offset(bytes: &[u8], lines: usize) -> usize {
     let mut line_count = 0;
-    let mut end = bytes.len();
-    let mut start = bytes.len();
+    // The runtime may still be writing the last record.
+    let mut end = bytes.iter().rposition(|b| *b == b'\n').map_or(0, |n| n + 1);
+    let mut start = end;
     while end > 0 {
         let begin = bytes[..end - 1]
             .iter()
@@ -190,6 +219,30 @@ mod tests {
         assert_eq!(
             String::from_utf8(LogFormatter::new(options).feed(log)).unwrap(),
             "2026-01-01T00:00:01.250000000Z a\n2026-01-01T00:00:02.000000000-05:00 b\n"
+        );
+    }
+
+    #[test]
+    fn docker_json_records_are_read() {
+        let log = br#"{"log":"a \u003c b\n","stream":"stdout","time":"2026-01-01T00:00:01Z"}
+{"log":"c","stream":"stderr","time":"2026-01-01T00:00:02Z","attrs":{}}
+{"log":"d\n","stream":"stderr","time":"2026-01-01T00:00:03Z"}
+"#;
+        assert_eq!(LogFormatter::default().feed(log), b"a < b\ncd\n");
+        let options = LogOptions::parse("timestamps=true&stream=stderr", 0).unwrap();
+        let tail = LogFormatter::new(options).feed(&log[tail_offset(log, 1)..]);
+        assert_eq!(tail, b"2026-01-01T00:00:02.000000000Z cd\n");
+    }
+
+    #[test]
+    fn damaged_and_unfinished_records_are_skipped() {
+        let log = b"the rest of a torn line\n\
+            2026-01-01T00:00:01Z stdout F a\n\
+            2026-01-01T00:00:02Z stdout F unfini";
+        assert_eq!(LogFormatter::default().feed(log), b"a\n");
+        assert_eq!(
+            LogFormatter::default().feed(&log[tail_offset(log, 1)..]),
+            b"a\n"
         );
     }
 }
