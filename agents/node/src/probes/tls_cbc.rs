@@ -24,6 +24,8 @@ use rustls::{
 
 const BLOCK_BYTES: usize = 16;
 const MAC_BYTES: usize = 20;
+/// The protocol's limit for the text of one record. rustls leaves this check to the cipher.
+const MAX_TEXT_BYTES: usize = 1 << 14;
 
 /// Each suite has the handshake of a GCM suite, and differs only in how it protects records.
 pub(super) static SUITES: LazyLock<Vec<Tls12CipherSuite>> = LazyLock::new(|| {
@@ -170,6 +172,66 @@ impl<C: Aes> MessageDecrypter for RecordKeys<C> {
         seq: u64,
     ) -> Result<InboundPlainMessage<'a>, Error> {
         let text_len = self.open(&mut message, seq).ok_or(Error::DecryptError)?;
+        if text_len > MAX_TEXT_BYTES {
+            return Err(Error::PeerSentOversizedRecord);
+        }
         Ok(message.into_plain_message_range(BLOCK_BYTES..BLOCK_BYTES + text_len))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use rustls::{ContentType, ProtocolVersion};
+
+    fn keys() -> RecordKeys<Aes128> {
+        RecordKeys::new(&AeadKey::from([1; 32]), &[2; 16])
+    }
+
+    fn seal(text: &[u8]) -> Vec<u8> {
+        let message = OutboundPlainMessage {
+            typ: ContentType::ApplicationData,
+            version: ProtocolVersion::TLSv1_2,
+            payload: text.into(),
+        };
+        keys()
+            .encrypt(message, 7)
+            .unwrap()
+            .payload
+            .as_ref()
+            .to_vec()
+    }
+
+    fn unseal(mut record: Vec<u8>, seq: u64) -> Result<Vec<u8>, Error> {
+        let message = InboundOpaqueMessage::new(
+            ContentType::ApplicationData,
+            ProtocolVersion::TLSv1_2,
+            &mut record,
+        );
+        Ok(keys().decrypt(message, seq)?.payload.to_vec())
+    }
+
+    #[test]
+    fn only_an_intact_record_is_accepted() {
+        for length in 0..=BLOCK_BYTES {
+            let text = vec![b'x'; length];
+            let record = seal(&text);
+            assert_eq!(unseal(record.clone(), 7), Ok(text));
+            assert_eq!(unseal(record.clone(), 8), Err(Error::DecryptError));
+            for at in 0..record.len() {
+                let mut altered = record.clone();
+                altered[at] ^= 1;
+                assert_eq!(unseal(altered, 7), Err(Error::DecryptError));
+                assert_eq!(unseal(record[..at].to_vec(), 7), Err(Error::DecryptError));
+            }
+        }
+    }
+
+    #[test]
+    fn oversized_record_is_refused() {
+        assert!(unseal(seal(&vec![0; 16_384]), 7).is_ok());
+        let error = unseal(seal(&vec![0; 16_385]), 7).err();
+        assert_eq!(error, Some(Error::PeerSentOversizedRecord));
     }
 }
