@@ -3,6 +3,11 @@
 
 use k8s_openapi::api::core::v1::{Container, Probe};
 
+/// How often, and after what delay, a new container's readiness probe is repeated early. The
+/// kubelet probes on each of the syncs that follow a start.
+const EARLY_READINESS_RETRIES: u8 = 2;
+const EARLY_READINESS_DELAY_MS: i64 = 1_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeKind {
     /// Disables the other two probes until it has succeeded once.
@@ -75,6 +80,9 @@ pub struct ProbeState {
     pub in_flight: bool,
     /// The output of the latest failed run.
     pub last_failure: String,
+    /// Whether the latest run began within one period of the start of the container.
+    pub is_first_period: bool,
+    early_retries: u8,
 }
 
 impl ProbeState {
@@ -88,6 +96,21 @@ impl ProbeState {
     /// as neither success nor failure.
     pub fn discard(&mut self) {
         self.in_flight = false;
+    }
+
+    /// Records a failed run.
+    ///
+    /// The first run comes at once, before most servers listen. The kubelet's comes up to a period
+    /// later, so such a failure must neither kill the container nor delay its readiness.
+    pub fn record_failure(&mut self, kind: ProbeKind, timing: &ProbeTiming, output: String) {
+        if self.is_first_period && kind != ProbeKind::Readiness {
+            return self.discard();
+        }
+        if self.is_first_period && self.early_retries < EARLY_READINESS_RETRIES {
+            self.early_retries += 1;
+            self.due_ms -= timing.period_ms - EARLY_READINESS_DELAY_MS;
+        }
+        self.record(timing, false, output);
     }
 
     /// Records the outcome of a run. Returns whether the probe's result changed.

@@ -537,7 +537,7 @@ impl SyncLoop {
             }
             ProbeOutcome::Failure(output) => {
                 warn("Unhealthy", "failed", &output);
-                probe_state.record(&timing, false, output);
+                probe_state.record_failure(kind, &timing, output);
             }
             ProbeOutcome::Error(error) => {
                 warn("Unhealthy", "errored and resulted in unknown state", &error);
@@ -616,13 +616,13 @@ impl SyncLoop {
             let Some(probe) = find_container(&entry.pod, name).and_then(|c| kind.of(c)) else {
                 continue;
             };
-            entry
-                .state
-                .probes
-                .entry(id.clone())
-                .or_default()
-                .state_mut(*kind)
-                .begin(&ProbeTiming::of(probe), now);
+            let timing = ProbeTiming::of(probe);
+            let container = entry.observed.latest(name);
+            let started_ms = container.and_then(|c| entry.state.started_ms(c));
+            let probes = entry.state.probes.entry(id.clone()).or_default();
+            let state = probes.state_mut(*kind);
+            state.begin(&timing, now);
+            state.is_first_period = started_ms.is_some_and(|at| now - at < timing.period_ms);
         }
         let userns_base = (spec(&entry.pod).host_users == Some(false))
             .then(|| self.userns_allocator.get_or_allocate(uid))

@@ -1,8 +1,11 @@
 //! Tests of the whole node agent against an in-memory server and a simulated runtime.
 
+mod admission;
 mod containers;
+mod credential_providers;
 mod devices;
 mod node_object;
+mod probing;
 mod sessions;
 mod volumes;
 

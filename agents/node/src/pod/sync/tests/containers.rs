@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn has_event(server: &FakeServer, text: &str) -> bool {
+pub(super) fn has_event(server: &FakeServer, text: &str) -> bool {
     server.state().events.iter().any(|e| e.contains(text))
 }
 
