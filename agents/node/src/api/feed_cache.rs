@@ -46,8 +46,6 @@ struct State {
     expected_services: u64,
     /// Whether the replica has had that checksum since then.
     has_expected_services: bool,
-    /// The result of the last [`FeedCache::check_own_node`].
-    is_own_node_deleted: bool,
     subscribers: Vec<Weak<Subscriber>>,
 }
 
@@ -113,20 +111,6 @@ impl FeedCache {
             .replica
             .get(topic::VERSIONS, &topic::version_key(kind, key));
         version.filter(|_| state.is_live).cloned()
-    }
-
-    /// Records whether the agent's Node is missing. Call this only during a session: between two
-    /// sessions, the Node may instead have been lost in the restore of a backup.
-    pub(crate) fn check_own_node(&self, name: &str) {
-        let mut state = lock(&self.state);
-        if state.is_live {
-            let topic = topic::bucket_topic(Kind::Node, topic::bucket_of(name));
-            state.is_own_node_deleted = state.replica.get(&topic, name).is_none();
-        }
-    }
-
-    pub(crate) fn is_own_node_deleted(&self) -> bool {
-        lock(&self.state).is_own_node_deleted
     }
 
     /// Records the `services_checksum` of a pod set.
@@ -241,20 +225,6 @@ impl Subscription<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn own_node_counts_as_deleted_only_if_a_session_finds_it_missing() {
-        let cache = FeedCache::default();
-        let topic = topic::bucket_topic(Kind::Node, topic::bucket_of("n"));
-        cache.check_own_node("n");
-        cache.apply(&[TopicChange::replace(&topic, [])]);
-        assert!(!cache.is_own_node_deleted());
-        cache.check_own_node("n");
-        assert!(cache.is_own_node_deleted());
-        cache.apply(&[TopicChange::replace(&topic, [("n".into(), "{}".into())])]);
-        cache.check_own_node("n");
-        assert!(!cache.is_own_node_deleted());
-    }
 
     #[test]
     fn subscription_returns_all_records_and_then_only_real_changes() {

@@ -42,6 +42,8 @@ const HEARTBEAT_INTERVAL_BOUNDS: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(30));
 /// Must be large enough for the node's full set of pods, which arrives in one message.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
+/// A restore raises the revision by at least twice this much, unless it keeps the old revisions.
+const RESTORE_REVISION_JUMP: i64 = 500_000_000;
 
 /// The payload of a heartbeat.
 #[derive(Clone, Debug, Default)]
@@ -93,6 +95,28 @@ struct Attempt {
     established_at: Option<MonoTime>,
 }
 
+/// The last pod set that any session has passed to the sync loop.
+#[derive(Default)]
+struct LastPodSet {
+    checksum: u64,
+    /// `None` while the next session may create the Node. Like the kubelet, an agent that has
+    /// registered does not bring back a deleted Node.
+    revision: Option<i64>,
+}
+
+impl LastPodSet {
+    /// Fails if the revision shows a restore, because the backup may be older than the Node.
+    fn advance(&mut self, set: &pb::PodSet) -> Result<(), SessionError> {
+        let previous = self.revision.take().unwrap_or(set.revision);
+        if !(0..RESTORE_REVISION_JUMP).contains(&set.revision.saturating_sub(previous)) {
+            return Err(SessionError::Restored);
+        }
+        self.checksum = set.checksum;
+        self.revision = Some(set.revision);
+        Ok(())
+    }
+}
+
 /// The reason why a session ended.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
@@ -110,6 +134,8 @@ enum SessionError {
     LeaderUnreachable(u32),
     #[error("cannot send: the server is not reading from the stream")]
     SendQueueFull,
+    #[error("the cluster was restored from a backup; registering the node again")]
+    Restored,
 }
 
 /// Formats a gRPC error for the log. Its own `Display` prints transport errors as Rust values.
@@ -126,7 +152,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
     /// failure.
     pub async fn run(self) {
         let mut retry = Retry::new();
-        let mut pods_checksum = 0;
+        let mut last_set = LastPodSet::default();
         let mut index =
             usize::try_from(self.env.random_u64() % self.servers.current().len() as u64)
                 .unwrap_or(0);
@@ -141,7 +167,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
                 established_at: None,
             };
             let result = self
-                .run_once(channel.clone(), &mut attempt, &mut pods_checksum)
+                .run_once(channel.clone(), &mut attempt, &mut last_set)
                 .await;
             self.record_end(url, result.err());
             index = index.wrapping_add(1);
@@ -179,13 +205,12 @@ impl<Input: From<SessionEvent>> Session<Input> {
         }
     }
 
-    /// Runs one session until it ends. `pods_checksum` is that of the last pod set that any session
-    /// has passed to the sync loop.
+    /// Runs one session until it ends.
     async fn run_once(
         &self,
         channel: Channel,
         attempt: &mut Attempt,
-        pods_checksum: &mut u64,
+        last_set: &mut LastPodSet,
     ) -> Result<(), SessionError> {
         let (outbound, rx) = mpsc::channel(limits::MAX_NODE_SESSION_QUEUE);
         let hello = pb::Hello {
@@ -194,11 +219,11 @@ impl<Input: From<SessionEvent>> Session<Input> {
             node_json: node_for_hello(
                 &self.node_json.borrow(),
                 &self.heartbeat_data.borrow().conditions,
-                self.feed.is_own_node_deleted().then(|| self.env.now_wall()),
+                (last_set.revision.is_some() && !self.is_refused()).then(|| self.env.now_wall()),
             )
             .into(),
             agent_address: self.address.clone(),
-            pods_checksum: *pods_checksum,
+            pods_checksum: last_set.checksum,
             was_refused: self.is_refused(),
         };
         send(&outbound, Up::Hello(hello))?;
@@ -254,7 +279,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
                 inbound,
                 heartbeat_interval,
                 &mut unacked,
-                pods_checksum,
+                last_set,
             )
             .await;
         self.outbox
@@ -268,7 +293,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
         mut inbound: tonic::Streaming<pb::ServerMessage>,
         heartbeat_interval: Duration,
         unacked: &mut UnackedStatuses,
-        pods_checksum: &mut u64,
+        last_set: &mut LastPodSet,
     ) -> Result<(), SessionError> {
         let mut seq = 0_u64;
         let mut batch_seq = 0_u64;
@@ -293,7 +318,6 @@ impl<Input: From<SessionEvent>> Session<Input> {
                         match message {
                             Down::Ack(ack) => {
                                 unacked_heartbeats = 0;
-                                self.feed.check_own_node(&self.node_name);
                                 // The server has had no time to relay the first one.
                                 unrelayed_heartbeats = if ack.leader_knows || ack.seq == 1 {
                                     0
@@ -306,7 +330,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
                             }
                             Down::StatusAck(ack) => unacked.handle_ack(&ack),
                             Down::Pods(set) => {
-                                *pods_checksum = set.checksum;
+                                last_set.advance(&set)?;
                                 self.feed.expect_services(set.services_checksum);
                                 if self
                                     .inputs

@@ -27,6 +27,8 @@ pub(crate) struct State {
     pub(crate) objects: BTreeMap<String, Value>,
     /// Every status received, by pod UID.
     pub(crate) statuses: BTreeMap<String, Vec<Value>>,
+    /// The amount by which restores have raised the revision of pod sets.
+    pub(crate) revision_bump: i64,
     /// Every `Hello` message received.
     pub(crate) hellos: Vec<pb::Hello>,
     /// The error with which every `Hello` is answered.
@@ -245,7 +247,7 @@ impl FakeServer {
             .collect();
         pb::ServerMessage {
             message: Some(Down::Pods(pb::PodSet {
-                revision: 1,
+                revision: 1 + self.state().revision_bump,
                 full: true,
                 pods,
                 ..pb::PodSet::default()

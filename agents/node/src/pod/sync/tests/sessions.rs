@@ -116,3 +116,26 @@ async fn expired_lease_is_renewed_only_with_a_session() {
     fixture.server.state().session_error = None;
     fixture.wait_until("the lease is renewed", is_renewed).await;
 }
+
+#[tokio::test]
+async fn running_agent_creates_its_node_again_only_after_a_restore() {
+    let fixture = Fixture::new().await;
+    fixture.add_pod("web", single_container_spec("x:1"), json!({}));
+    fixture
+        .wait_until("the pod runs", |s| phase(s, "web") == "Running")
+        .await;
+    let may_create = |hello: &kontiki_proto::node::Hello| {
+        !String::from_utf8_lossy(&hello.node_json).contains("deletionTimestamp")
+    };
+    fixture.server.state().hellos.clear();
+    fixture.server.drop_sessions();
+    fixture
+        .wait_until("the agent returns", |s| !s.state().hellos.is_empty())
+        .await;
+    assert!(!fixture.server.state().hellos.iter().any(may_create));
+    fixture
+        .server
+        .update_state(|s| s.revision_bump = 1_000_000_000);
+    let registers = |s: &FakeServer| s.state().hellos.iter().any(may_create);
+    fixture.wait_until("the agent registers", registers).await;
+}
