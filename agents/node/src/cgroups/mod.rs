@@ -2,10 +2,11 @@
 //!
 //! - `driver`: the `cgroupfs` and `systemd` drivers, and cgroup names
 //! - `manager`: sets limits and removes cgroups
-//! - `stats`: reads resource usage
+//! - `stats`, `pressure`: read resource usage and pressure stall information
 
 mod driver;
 mod manager;
+pub(crate) mod pressure;
 pub(crate) mod stats;
 
 pub(crate) use driver::driver_path;

@@ -79,7 +79,7 @@ impl CgroupMounts {
 
     /// Returns the cgroup's directory in the hierarchy that has this controller, and whether that
     /// hierarchy is cgroup v1.
-    fn cgroup_dir(&self, controller: &str, cgroup: &Path) -> Option<(PathBuf, bool)> {
+    pub(super) fn cgroup_dir(&self, controller: &str, cgroup: &Path) -> Option<(PathBuf, bool)> {
         let v1_mount = self.mounts.iter().find(|m| {
             m.fs_type == "cgroup" && m.options.split(',').any(|token| token == controller)
         });
@@ -136,7 +136,7 @@ impl CgroupMounts {
 
     /// Finds a container's cgroup directory, and whether it is cgroup v1. The runtime creates it in
     /// the pod's cgroup, with the container ID in its name.
-    fn container_cgroup_dir(
+    pub(super) fn container_cgroup_dir(
         &self,
         controller: &str,
         pod_cgroup: &Path,

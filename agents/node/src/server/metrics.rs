@@ -21,6 +21,7 @@ use super::container_usage::ContainerUsage;
 use super::shared::{Body, ServerState, ok_response, text_response};
 use super::usage;
 use crate::cgroups::CgroupDriver;
+use crate::cgroups::pressure::Pressure;
 use crate::cgroups::stats::{CgroupMounts, CpuThrottling, DiskIo};
 use crate::dns::DnsMetrics;
 use crate::host::blocking;
@@ -553,6 +554,7 @@ pub(super) async fn cadvisor_metrics(server: &ServerState) -> EncodeResult {
     ]);
     families.extend(spec_metrics(&usages));
     families.extend(read_cgroup_metrics(server, usages.clone(), cache_and_disk_metrics).await);
+    families.extend(read_cgroup_metrics(server, usages.clone(), pressure_metrics).await);
     families.extend(read_cgroup_metrics(server, usages, throttling_and_network_metrics).await);
     encode_families(families)
 }
@@ -590,6 +592,58 @@ fn spec_metrics(usages: &[ContainerUsage]) -> Vec<MetricFamily> {
             nonzero(samples_of(|c| {
                 resources::cpu_quota(resources::limit(c, "cpu"))
             })),
+        ),
+    ]
+}
+
+/// Returns the pressure stall information of containers.
+fn pressure_metrics(
+    parent: &str,
+    driver: CgroupDriver,
+    usages: &[ContainerUsage],
+) -> Vec<MetricFamily> {
+    let cgroups = CgroupMounts::discover();
+    let pressures = Vec::from_iter(usages.iter().filter_map(|container| {
+        let pod_cgroup = pod_cgroup_of(parent, driver, container)?;
+        let pressures = cgroups.pressures(Path::new(&pod_cgroup), Some(&container.id));
+        Some((container, pressures))
+    }));
+    let samples_of = |resource: &'static str, micros: fn(&Pressure) -> u64| {
+        pressures.iter().filter_map(move |(container, pressures)| {
+            let seconds = to_f64(micros(pressures.get(resource)?)) / 1e6;
+            Some((cadvisor_labels(container), seconds))
+        })
+    };
+    vec![
+        counter(
+            "container_pressure_cpu_stalled_seconds",
+            "Total time for which all tasks of the container waited for CPU, in seconds",
+            samples_of("cpu", |p| p.full.total),
+        ),
+        counter(
+            "container_pressure_cpu_waiting_seconds",
+            "Total time for which some tasks of the container waited for CPU, in seconds",
+            samples_of("cpu", |p| p.some.total),
+        ),
+        counter(
+            "container_pressure_io_stalled_seconds",
+            "Total time for which all tasks of the container waited for I/O, in seconds",
+            samples_of("io", |p| p.full.total),
+        ),
+        counter(
+            "container_pressure_io_waiting_seconds",
+            "Total time for which some tasks of the container waited for I/O, in seconds",
+            samples_of("io", |p| p.some.total),
+        ),
+        counter(
+            "container_pressure_memory_stalled_seconds",
+            "Total time for which all tasks of the container waited for memory, in seconds",
+            samples_of("memory", |p| p.full.total),
+        ),
+        counter(
+            "container_pressure_memory_waiting_seconds",
+            "Total time for which some tasks of the container waited for memory, in seconds",
+            samples_of("memory", |p| p.some.total),
         ),
     ]
 }
