@@ -41,6 +41,7 @@ fn signal_usage(usage: &PodUsage, signal: Signal, dedicated_image_fs: bool) -> i
             .logs
             .values()
             .chain(usage.volumes.values())
+            .chain([&usage.hosts_file])
             .filter(|_| !dedicated_image_fs || !is_image_fs);
         files
             .chain(
@@ -108,8 +109,12 @@ pub(crate) fn has_storage_limit(pod: &Pod) -> bool {
 }
 
 /// Returns an eviction message if the pod exceeds an emptyDir, pod-level or container-level storage
-/// limit.
-pub(crate) fn check_storage_limits(pod: &Pod, usage: &PodUsage) -> Option<String> {
+/// limit. On a dedicated image file system, writable layers count only towards the pod's limit.
+pub(crate) fn check_storage_limits(
+    pod: &Pod,
+    usage: &PodUsage,
+    dedicated_image_fs: bool,
+) -> Option<String> {
     let bytes = |space: Option<&DiskUsage>| space.map_or(0, |space| space.bytes);
     let exceeds = |used: i64, limit: i64| limit > 0 && used > limit;
     for volume in spec(pod).volumes.iter().flatten() {
@@ -142,8 +147,9 @@ pub(crate) fn check_storage_limits(pod: &Pod, usage: &PodUsage) -> Option<String
     }
     let sidecars = init_containers(pod).iter().filter(|c| is_sidecar(c));
     let c = sidecars.chain(containers(pod)).find(|c| {
+        let layer = usage.writable_layers.get(&c.name);
         exceeds(
-            bytes(usage.writable_layers.get(&c.name)) + bytes(usage.logs.get(&c.name)),
+            bytes(layer.filter(|_| !dedicated_image_fs)) + bytes(usage.logs.get(&c.name)),
             limit(c, EPHEMERAL_STORAGE),
         )
     })?;
@@ -287,7 +293,11 @@ mod tests {
             }),
         );
         assert_eq!(
-            check_storage_limits(&pod, &storage_usage(25, 25, 150)),
+            check_storage_limits(&pod, &storage_usage(25, 25, 150), false),
+            None
+        );
+        assert_eq!(
+            check_storage_limits(&pod, &storage_usage(50, 51, 0), true),
             None
         );
         for (usage, prefix) in [
@@ -296,7 +306,7 @@ mod tests {
             (storage_usage(50, 51, 0), "Container c"),
         ] {
             assert!(
-                check_storage_limits(&pod, &usage)
+                check_storage_limits(&pod, &usage, false)
                     .unwrap()
                     .starts_with(prefix),
                 "{prefix}"
@@ -338,6 +348,20 @@ mod tests {
         let mut usage = PodUsage::default();
         usage.logs.entry("init".into()).or_default().bytes = 5;
         let pod = serde_json::from_value(pod).unwrap();
-        assert_eq!(check_storage_limits(&pod, &usage), None);
+        assert_eq!(check_storage_limits(&pod, &usage, false), None);
+    }
+
+    #[test]
+    fn hosts_file_counts_as_ephemeral_storage() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = crate::host::paths::RootDir::new(None, dir.path());
+        let pod_dir = crate::host::paths::pod_dir(&root, "u");
+        std::fs::create_dir_all(&pod_dir).unwrap();
+        std::fs::write(pod_dir.join("etc-hosts"), vec![1; 1 << 20]).unwrap();
+        let mut pod = Pod::default();
+        pod.metadata.uid = Some("u".into());
+        let mut usage = PodUsage::default();
+        usage.measure_logs_and_volumes(&pod, &root, dir.path());
+        assert_eq!(signal_usage(&usage, Signal::NodeFsAvailable, true) >> 20, 1);
     }
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_control::meta;
 
 use super::policy::Signal;
-use crate::host::paths::RootDir;
+use crate::host::paths::{HOSTS_FILE, RootDir, pod_dir};
 use crate::logs::log_directory;
 use crate::pod_spec::spec;
 use crate::runtime::{label, wire};
@@ -41,6 +41,8 @@ pub(crate) struct PodUsage {
     pub(crate) logs: BTreeMap<String, DiskUsage>,
     /// The usage of each disk-backed emptyDir, by volume name.
     pub(crate) volumes: BTreeMap<String, DiskUsage>,
+    /// The usage of `/etc/hosts`, to which containers can write.
+    pub(crate) hosts_file: DiskUsage,
 }
 
 fn saturating_i64(value: u64) -> i64 {
@@ -48,7 +50,7 @@ fn saturating_i64(value: u64) -> i64 {
 }
 
 /// Parses `/proc/meminfo`. `MemAvailable` includes reclaimable page cache, so a pod is not evicted
-/// for reading many files.
+/// for reading many files. It excludes huge pages, even unused ones.
 fn parse_meminfo(meminfo: &str) -> Option<SignalObservation> {
     let kib = |name| {
         meminfo
@@ -207,13 +209,15 @@ impl PodUsage {
         usage
     }
 
-    /// Adds the disk usage of the pod's logs and emptyDir volumes.
+    /// Adds the disk usage of the pod's hosts file, logs and emptyDir volumes.
     pub(crate) fn measure_logs_and_volumes(
         &mut self,
         pod: &Pod,
         root_dir: &RootDir,
         log_dir: &Path,
     ) {
+        let hosts_file = pod_dir(root_dir, &meta::uid(&pod.metadata).0).join(HOSTS_FILE);
+        self.hosts_file.bytes = hosts_file.metadata().map_or(0, |m| saturating_i64(m.len()));
         for container in log_directory(log_dir, pod)
             .read_dir()
             .into_iter()
@@ -269,5 +273,12 @@ mod tests {
             .iter()
             .all(|s| (1..=observations[s].capacity).contains(&observations[s].available))
         );
+    }
+
+    #[test]
+    fn unused_huge_pages_are_not_available_memory() {
+        let meminfo = "MemTotal: 8192 kB\nMemAvailable: 1024 kB\n\
+            HugePages_Total: 3\nHugePages_Free: 3\nHugetlb: 6144 kB\n";
+        assert_eq!(parse_meminfo(meminfo).unwrap().available, 1 << 20);
     }
 }

@@ -3,6 +3,9 @@
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
+/// The file in a pod's directory that its containers see as `/etc/hosts`.
+pub(crate) const HOSTS_FILE: &str = "etc-hosts";
+
 /// The directories of the root directory that the manifests of plugins mount.
 pub(crate) const PLUGIN_DIRS: [&str; 4] = [
     "plugins",

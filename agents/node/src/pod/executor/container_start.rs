@@ -11,7 +11,7 @@ use super::error::{StepError, step_error};
 use super::work::PodWork;
 use crate::context::NodeContext;
 use crate::host::blocking;
-use crate::host::paths::pod_dir;
+use crate::host::paths::{HOSTS_FILE, pod_dir};
 use crate::pod::container_config;
 use crate::pod::container_config::env::build_env_vars;
 use crate::pod::container_config::error::ContainerConfigError;
@@ -400,7 +400,7 @@ impl NodeContext {
                     .as_ref()
                     .is_some_and(|names| !names.is_empty()))
         {
-            let hosts = dir.join("etc-hosts");
+            let hosts = dir.join(HOSTS_FILE);
             let text = if host_network {
                 let node = tokio::fs::read("/etc/hosts")
                     .await

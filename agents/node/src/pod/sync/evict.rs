@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::oneshot;
 
 use super::SyncLoop;
-use crate::pod::lifecycle::decide::should_terminate;
+use super::entry::PodEntry;
+use crate::pod::lifecycle::outcome::{Outcome, pod_outcome};
 use crate::pod::lifecycle::pod_state::{EVICTED, PodFailure, Purge};
 use crate::pod_spec::is_static_pod_uid;
 
@@ -46,6 +47,12 @@ pub enum EvictionRequest {
     Purge(Vec<String>),
 }
 
+/// A deleted pod can be evicted while it still runs. Otherwise it could exhaust the node during a
+/// long grace period, and other pods would be evicted in its place.
+fn is_evictable(entry: &PodEntry) -> bool {
+    pod_outcome(&entry.pod, &entry.observed, &entry.state) == Outcome::Active
+}
+
 impl SyncLoop {
     pub(super) fn handle_eviction_request(&mut self, request: EvictionRequest) {
         let now = self.now();
@@ -57,11 +64,7 @@ impl SyncLoop {
                 grace,
                 disrupted,
             } => {
-                let Some(entry) = self
-                    .pods
-                    .get_mut(&uid)
-                    .filter(|e| !should_terminate(&e.pod, &e.observed, &e.state))
-                else {
+                let Some(entry) = self.pods.get_mut(&uid).filter(|e| is_evictable(e)) else {
                     return;
                 };
                 tracing::warn!(pod = %entry.key(), reason = message, "evicting pod");
@@ -112,7 +115,7 @@ impl SyncLoop {
                 {
                     snapshot.evicting.push(uid.clone());
                 }
-            } else if !should_terminate(&entry.pod, &entry.observed, &entry.state) {
+            } else if is_evictable(entry) {
                 snapshot.active.push(Arc::clone(&entry.pod));
             // Until the API shows a terminal phase, dead containers are the only record that a pod
             // has run. Without them, a restarted agent would run the pod again.
@@ -124,5 +127,20 @@ impl SyncLoop {
             }
         }
         snapshot
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_pod_is_evictable_until_it_has_stopped() {
+        let mut entry = PodEntry::new(Pod::default(), true, 0, 0);
+        entry.mark_deleted(0);
+        assert!(!is_evictable(&entry));
+        let start = crate::pod::lifecycle::pod_state::Op::Start("c".into());
+        entry.state.in_flight.insert(start);
+        assert!(is_evictable(&entry));
     }
 }

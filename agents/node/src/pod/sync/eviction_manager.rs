@@ -199,6 +199,15 @@ impl EvictionManager {
         }
     }
 
+    async fn has_dedicated_image_fs(&self) -> bool {
+        let image_dir = self.image_store.dir.clone();
+        let root_dir = self.ctx.root_dir.clone();
+        run_blocking(move || {
+            image_dir.is_some_and(|dir| stats::are_on_different_devices(&dir, &root_dir))
+        })
+        .await
+    }
+
     /// Takes the single least disruptive reclaim action. The next observation shows whether it was
     /// enough.
     async fn reclaim(&self, met_thresholds: &[MetThreshold]) -> Result<(), RuntimeError> {
@@ -210,12 +219,7 @@ impl EvictionManager {
             }
             return Ok(());
         }
-        let image_dir = self.image_store.dir.clone();
-        let root_dir = self.ctx.root_dir.clone();
-        let dedicated_image_fs = run_blocking(move || {
-            image_dir.is_some_and(|dir| stats::are_on_different_devices(&dir, &root_dir))
-        })
-        .await;
+        let dedicated_image_fs = self.has_dedicated_image_fs().await;
         for met in met_thresholds {
             let condition = met.signal.condition();
             if condition == PressureCondition::DiskPressure {
@@ -273,7 +277,9 @@ impl EvictionManager {
                 .await
                 .unwrap_or_default()
             {
-                if let Some(message) = rank::check_storage_limits(&pod, &usage) {
+                let dedicated_image_fs = self.has_dedicated_image_fs().await;
+                if let Some(message) = rank::check_storage_limits(&pod, &usage, dedicated_image_fs)
+                {
                     METRICS.record_eviction("ephemeralpodfs.limit");
                     self.send_request(EvictionRequest::Evict {
                         uid: meta::uid(&pod.metadata).0,
