@@ -427,7 +427,14 @@ impl NodeContext {
 /// Writes a file with exactly this mode, regardless of the agent's umask.
 fn write_file(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
     std::fs::create_dir_all(path.parent().unwrap_or(path))?;
-    std::fs::write(path, text)?;
+    // Other containers of the pod may be reading the file, so it must not be emptied first.
+    let file = std::fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    std::io::Write::write_all(&mut &file, text.as_bytes())?;
+    file.set_len(text.len() as u64)?;
     std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode))
 }
 
@@ -508,5 +515,19 @@ mod tests {
             append_host_aliases(&pod, "1.1.1.1 node\n".into()),
             "1.1.1.1 node\n\n# Entries added by HostAliases.\n9.9.9.9\ta\tb\n"
         );
+    }
+
+    #[test]
+    fn hosts_file_is_never_empty_while_another_container_starts() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let write = |text| write_file(file.path(), text, 0o644).unwrap();
+        write("a longer text");
+        write("hosts");
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| (0..1_000).for_each(|_| write("hosts")));
+            while !writer.is_finished() {
+                assert_eq!(std::fs::read(file.path()).unwrap(), b"hosts");
+            }
+        });
     }
 }
