@@ -1,5 +1,5 @@
 //! Image credential providers: programs that return registry credentials for the machine's own
-//! identity, such as `ecr-credential-provider`. They speak the kubelet's protocol.
+//! identity or a pod's, such as `ecr-credential-provider`. They speak the kubelet's protocol.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use futures::future::OptionFuture;
+use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
 use kontiki_machinery::duration;
 use kontiki_proto::cri::AuthConfig;
@@ -17,13 +19,20 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
+use super::provider_token::{CacheType, PodIdentity, TokenAttributes};
+use super::pull_records::SecretFingerprint;
 use super::reference;
 use super::registry_auth::{matches_image, matching_credentials};
+use crate::api::object_cache::ObjectCache;
 use crate::host::ttl_cache::TtlCache;
+use crate::pod_spec::spec;
 
 const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 const MAX_CACHE_ENTRIES: usize = 1_024;
+
+/// Credentials, and the service account that they were issued to, if the pod has one.
+pub(super) type AccountCredentials = (AuthConfig, Option<SecretFingerprint>);
 
 /// One entry of a `CredentialProviderConfig`.
 #[derive(Clone)]
@@ -37,6 +46,8 @@ pub struct CredentialProviderConfig {
     pub api_version: String,
     /// Applies to a response without `cacheDuration`.
     pub default_cache_duration: Duration,
+    /// If set, the provider receives a token of the pod's service account.
+    pub token_attributes: Option<TokenAttributes>,
 }
 
 /// Omits the arguments and the environment, which may hold secrets.
@@ -63,8 +74,10 @@ struct Response {
 pub(super) struct CredentialProvider {
     config: CredentialProviderConfig,
     /// The `auth` of responses, by repository, by registry, or under the empty key for all images.
-    cache: TtlCache<String, Arc<Value>>,
-    /// Held while the program runs, so that pods that start together share one response.
+    /// The first part of the key is the [`PodIdentity::cache_scope`].
+    cache: TtlCache<(Option<String>, String), Arc<Value>>,
+    /// Held while the program runs without a token, so that pods that start together share one
+    /// response.
     exec_lock: Mutex<()>,
     timeout: Duration,
 }
@@ -87,45 +100,93 @@ impl CredentialProvider {
         }
     }
 
-    /// Returns the provider's credentials for `image`, most specific first.
+    fn serves(&self, image: &str) -> bool {
+        let repository = reference::repository(image);
+        let mut patterns = self.config.match_images.iter();
+        patterns.any(|pattern| matches_image(pattern, &repository))
+    }
+
+    /// Returns the credentials for `image`, most specific first, unless the provider takes tokens.
     pub(super) async fn credentials(
         &self,
         image: &str,
         env: &dyn Env,
     ) -> anyhow::Result<Vec<AuthConfig>> {
-        let repository = reference::repository(image);
-        let mut patterns = self.config.match_images.iter();
-        if !patterns.any(|pattern| matches_image(pattern, &repository)) {
+        if self.config.token_attributes.is_some() || !self.serves(image) {
             return Ok(Vec::new());
         }
+        self.provide(image, None, env).await
+    }
+
+    /// Returns the credentials for `image` if the provider takes tokens and applies to the pod.
+    pub(super) async fn credentials_for_pod(
+        &self,
+        image: &str,
+        pod: &Pod,
+        objects: &ObjectCache,
+    ) -> anyhow::Result<Vec<AccountCredentials>> {
+        let attributes = self.config.token_attributes.as_ref();
+        let Some(attributes) = attributes.filter(|_| self.serves(image)) else {
+            return Ok(Vec::new());
+        };
+        let identity = match spec(pod).service_account_name.as_deref() {
+            None | Some("") => None,
+            Some(name) => attributes.identify(pod, name, objects).await?,
+        };
+        if identity.is_none() && attributes.require_service_account {
+            return Ok(Vec::new());
+        }
+        let provided = self
+            .provide(image, identity.as_ref(), objects.env())
+            .await?;
+        let proof = identity.map(|i| SecretFingerprint::of_service_account(&i.account));
+        Ok(provided
+            .into_iter()
+            .map(|auth| (auth, proof.clone()))
+            .collect())
+    }
+
+    async fn provide(
+        &self,
+        image: &str,
+        identity: Option<&PodIdentity>,
+        env: &dyn Env,
+    ) -> anyhow::Result<Vec<AuthConfig>> {
         let auth = self
-            .auth_for(&repository, env)
+            .auth_for(&reference::repository(image), identity, env)
             .await
             .with_context(|| format!("credential provider {}", self.config.program.display()))?;
         Ok(matching_credentials(std::slice::from_ref(&auth), image))
     }
 
-    async fn auth_for(&self, repository: &str, env: &dyn Env) -> anyhow::Result<Arc<Value>> {
+    async fn auth_for(
+        &self,
+        repository: &str,
+        identity: Option<&PodIdentity>,
+        env: &dyn Env,
+    ) -> anyhow::Result<Arc<Value>> {
+        let scoped = |key: &str| (identity.map(PodIdentity::cache_scope), key.to_owned());
         let (registry, _) = reference::split_registry(repository);
         let cached = || {
             [repository, registry, ""]
                 .into_iter()
-                .find_map(|key| self.cache.get(&key.to_owned(), env.now_mono()))
+                .find_map(|key| self.cache.get(&scoped(key), env.now_mono()))
         };
         if let Some(auth) = cached() {
             return Ok(auth);
         }
         // The wait for the lock counts too, so that pods do not time out one after the other.
         let mut timeout = env.sleep(self.timeout);
+        let lock = OptionFuture::from(identity.is_none().then(|| self.exec_lock.lock()));
         let _guard = tokio::select! {
-            guard = self.exec_lock.lock() => guard,
+            guard = lock => guard,
             () = &mut timeout => bail!("no response within {:?}", self.timeout),
         };
         if let Some(auth) = cached() {
             return Ok(auth);
         }
         let output = tokio::select! {
-            output = self.exec(repository) => output?,
+            output = self.exec(repository, identity) => output?,
             () = timeout => bail!("no response within {:?}", self.timeout),
         };
         // The parser's message could quote a password.
@@ -139,6 +200,14 @@ impl CredentialProvider {
             response.kind,
             response.api_version
         );
+        // The token expires with its pod, so it must not be cached for other pods.
+        if let Some(identity) = identity.filter(|i| i.cache_type != CacheType::Token) {
+            let mut entries = response.auth.as_object().into_iter().flatten();
+            ensure!(
+                entries.all(|(_, entry)| entry["password"] != identity.token),
+                "the password is the service account token, which needs cacheType: Token"
+            );
+        }
         let key = match response.cache_key_type.as_str() {
             "Image" => repository,
             "Registry" => registry,
@@ -151,16 +220,24 @@ impl CredentialProvider {
         };
         let auth = Arc::new(response.auth);
         self.cache
-            .insert(key.to_owned(), Arc::clone(&auth), env.now_mono().plus(ttl));
+            .insert(scoped(key), Arc::clone(&auth), env.now_mono().plus(ttl));
         Ok(auth)
     }
 
-    async fn exec(&self, repository: &str) -> anyhow::Result<Vec<u8>> {
-        let request = json!({
+    async fn exec(
+        &self,
+        repository: &str,
+        identity: Option<&PodIdentity>,
+    ) -> anyhow::Result<Vec<u8>> {
+        let mut request = json!({
             "apiVersion": self.config.api_version,
             "kind": "CredentialProviderRequest",
             "image": repository,
         });
+        if let Some(identity) = identity {
+            request["serviceAccountToken"] = json!(identity.token);
+            request["serviceAccountAnnotations"] = json!(identity.annotations);
+        }
         let mut child = Command::new(&self.config.program)
             .args(&self.config.args)
             .envs(&self.config.env)
@@ -202,6 +279,7 @@ mod tests {
             match_images: vec!["*.example.com".into()],
             api_version: VERSION.into(),
             default_cache_duration: Duration::from_secs(100),
+            token_attributes: None,
         })
     }
 
@@ -274,5 +352,35 @@ mod tests {
             .await
             .unwrap();
         assert!(format!("{:#}", result.unwrap_err()).contains("no response"));
+    }
+
+    #[tokio::test]
+    async fn token_that_serves_as_password_is_not_shared_between_pods() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let response = json!({
+            "apiVersion": VERSION,
+            "kind": "CredentialProviderResponse",
+            "cacheKeyType": "Global",
+            "auth": {"*.example.com": {"username": "u", "password": "first"}},
+        });
+        let provider = provider(&format!("cat >> $LOG; echo '{response}'"), log.path());
+        let env = TestClock::default();
+        for (cache_type, token, runs) in [
+            (CacheType::ServiceAccount, "first", 1),
+            (CacheType::Token, "first", 2),
+            (CacheType::Token, "first", 2),
+            (CacheType::Token, "second", 3),
+        ] {
+            let identity = PodIdentity {
+                account: "d/a/1".into(),
+                token: token.into(),
+                annotations: BTreeMap::new(),
+                cache_type,
+            };
+            let result = provider.provide("a.example.com/x", Some(&identity), &env);
+            assert_eq!(result.await.is_ok(), cache_type == CacheType::Token);
+            let requests = std::fs::read_to_string(log.path()).unwrap();
+            assert_eq!(requests.lines().count(), runs);
+        }
     }
 }

@@ -7,6 +7,7 @@
 //! - `docker_config`: the node's `config.json`
 //! - `registries`: mirrors, TLS settings and credentials of registries
 //! - `credential_provider`: programs that return credentials for the machine's identity
+//! - `provider_token`: the identity of a pod's service account, for such a program
 //! - `pull_records`: records which pods may use an image that is already on the node
 //! - `gc`: selects the unused images to remove
 
@@ -14,6 +15,7 @@ pub(crate) mod credential_provider;
 pub(crate) mod docker_config;
 pub(crate) mod gc;
 pub(crate) mod node_credentials;
+pub(crate) mod provider_token;
 pub(crate) mod pull;
 pub(crate) mod pull_records;
 mod reference;

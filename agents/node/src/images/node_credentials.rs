@@ -1,14 +1,19 @@
-//! The registry credentials of the node itself, which every pod on it may use.
+//! The registry credentials of the node itself, which every pod on it may use, and those that its
+//! credential providers issue to service accounts.
 
 use std::path::PathBuf;
 
+use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
 use kontiki_proto::cri::AuthConfig;
 
-use super::credential_provider::{CredentialProvider, CredentialProviderConfig};
+use super::credential_provider::{
+    AccountCredentials, CredentialProvider, CredentialProviderConfig,
+};
 use super::docker_config;
 use super::registries::Registries;
 use super::registry_auth::matching_credentials;
+use crate::api::object_cache::ObjectCache;
 
 pub(crate) struct NodeCredentials {
     providers: Vec<CredentialProvider>,
@@ -54,6 +59,24 @@ impl NodeCredentials {
             credentials.extend(from_file);
             // An expired login on the host must not keep the node from pulling public images.
             credentials.push(AuthConfig::default());
+        }
+        (credentials, errors)
+    }
+
+    /// Like [`Self::lookup`], for the providers that have `tokenAttributes`.
+    pub(super) async fn lookup_for_pod(
+        &self,
+        image: &str,
+        pod: &Pod,
+        objects: &ObjectCache,
+    ) -> (Vec<AccountCredentials>, Vec<anyhow::Error>) {
+        let mut credentials = Vec::new();
+        let mut errors = Vec::new();
+        for provider in &self.providers {
+            match provider.credentials_for_pod(image, pod, objects).await {
+                Ok(provided) => credentials.extend(provided),
+                Err(error) => errors.push(error),
+            }
         }
         (credentials, errors)
     }

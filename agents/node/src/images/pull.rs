@@ -7,9 +7,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::Kind;
-use kontiki_proto::cri::{AuthConfig, Image};
+use kontiki_proto::cri::{AuthConfig, Image, PodSandboxConfig};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::credential_provider::AccountCredentials;
 use super::node_credentials::NodeCredentials;
 use super::pull_records::{PullOutcome, PullRecords, SecretFingerprint};
 use super::reference;
@@ -60,6 +61,7 @@ pub(crate) struct ImagePuller<'a> {
     pub(crate) pull_records: &'a PullRecords,
     pub(crate) limiter: &'a PullLimiter,
     pub(crate) node_credentials: &'a NodeCredentials,
+    pub(crate) sandbox: Option<&'a PodSandboxConfig>,
     /// Returns whether the pod is terminating or has changed its images.
     pub(crate) is_abandoned: &'a (dyn Fn() -> bool + Sync),
 }
@@ -182,23 +184,49 @@ impl ImagePuller<'_> {
             .into_iter()
             .map(|(_, proof)| proof)
             .collect();
+        if self.pull_records.allows(name, image, &proofs).await? {
+            return Ok(true);
+        }
+        let provided = self.account_credentials(pod, name).await.into_iter();
+        let proofs = Vec::from_iter(provided.filter_map(|(_, proof)| proof));
         self.pull_records.allows(name, image, &proofs).await
     }
 
-    /// Pulls an image and records which credentials were used.
-    async fn pull_and_record(&self, pod: &Pod, image: &str) -> anyhow::Result<()> {
-        let credentials = self.pull_credentials(pod, image).await;
-        let has_secrets = !credentials.is_empty();
-        let with_secret = |(auth, proof)| (auth, PullOutcome::WithSecret(proof));
-        let mut candidates = Vec::from_iter(credentials.into_iter().map(with_secret));
-        let (node_credentials, errors) = self.node_credentials.lookup(image, self.env).await;
+    /// Asks the providers that take the token of the pod's service account.
+    async fn account_credentials(&self, pod: &Pod, image: &str) -> Vec<AccountCredentials> {
+        let lookup = self
+            .node_credentials
+            .lookup_for_pod(image, pod, self.objects);
+        let (credentials, errors) = Box::pin(lookup).await;
+        self.report_credential_errors(pod, image, errors);
+        credentials
+    }
+
+    /// The image may be public, so these errors do not stop the pull.
+    fn report_credential_errors(&self, pod: &Pod, image: &str, errors: Vec<anyhow::Error>) {
         for error in errors {
-            // The image may be public, so the pull goes ahead.
             let message = format!("Unable to get credentials for image {image:?}: {error:#}");
             let reason = "FailedToRetrieveImageCredentials";
             self.events
                 .record_pod_event(pod, None, "Warning", reason, &message);
         }
+    }
+
+    /// Pulls an image and records which credentials were used.
+    async fn pull_and_record(&self, pod: &Pod, image: &str) -> anyhow::Result<()> {
+        let credentials = self.pull_credentials(pod, image).await;
+        let mut has_secrets = !credentials.is_empty();
+        let with_secret = |(auth, proof)| (auth, PullOutcome::WithSecret(proof));
+        let mut candidates = Vec::from_iter(credentials.into_iter().map(with_secret));
+        for (auth, proof) in self.account_credentials(pod, image).await {
+            has_secrets |= proof.is_some();
+            candidates.push((
+                auth,
+                proof.map_or(PullOutcome::Anonymous, PullOutcome::WithSecret),
+            ));
+        }
+        let (node_credentials, errors) = self.node_credentials.lookup(image, self.env).await;
+        self.report_credential_errors(pod, image, errors);
         // Every pod has the node's credentials, so the image is as accessible as a public one.
         candidates.extend(
             node_credentials
@@ -241,7 +269,11 @@ impl ImagePuller<'_> {
     ) -> Result<PullOutcome, RuntimeError> {
         let mut first_error = None;
         for (auth, outcome) in candidates {
-            match self.runtime.pull_image(image, Some(auth)).await {
+            match self
+                .runtime
+                .pull_image(image, Some(auth), self.sandbox)
+                .await
+            {
                 Ok(_) => return Ok(outcome),
                 // Other credentials cannot help while the runtime is down.
                 Err(e @ RuntimeError::Unreachable(_)) => return Err(e),
@@ -253,7 +285,7 @@ impl ImagePuller<'_> {
             Some(error) => Err(error),
             None => self
                 .runtime
-                .pull_image(image, None)
+                .pull_image(image, None, self.sandbox)
                 .await
                 .map(|_| PullOutcome::Anonymous),
         }

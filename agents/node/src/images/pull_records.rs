@@ -35,6 +35,16 @@ pub(crate) struct SecretFingerprint {
 }
 
 impl SecretFingerprint {
+    /// Identifies the credentials that a provider issues to a service account. They change with
+    /// each request, so only the account counts.
+    pub(super) fn of_service_account(account: &str) -> Self {
+        let secret = format!("serviceaccount:{account}");
+        Self {
+            hash: format!("{:x}", Sha256::digest(&secret)),
+            secret,
+        }
+    }
+
     pub(crate) fn new(secret: &Value, auth: &AuthConfig) -> Self {
         let [namespace, name, uid] = ["namespace", "name", "uid"]
             .map(|field| secret["metadata"][field].as_str().unwrap_or_default());
@@ -337,7 +347,7 @@ mod tests {
         async fn pull_with_secret(&self, outcome: Option<PullOutcome>) {
             let records = self.records();
             records.begin(&self.runtime, NAME).await.unwrap();
-            self.runtime.pull_image(NAME, None).await.unwrap();
+            self.runtime.pull_image(NAME, None, None).await.unwrap();
             if let Some(outcome) = outcome {
                 records
                     .finish(&self.runtime, NAME, true, &outcome)
@@ -395,7 +405,7 @@ mod tests {
     #[tokio::test]
     async fn preloaded_image_stays_usable_by_every_pod() {
         let fixture = Fixture::new();
-        fixture.runtime.pull_image(NAME, None).await.unwrap();
+        fixture.runtime.pull_image(NAME, None, None).await.unwrap();
         assert!(fixture.allows(NAME, &[]).await);
         fixture
             .pull_with_secret(Some(PullOutcome::WithSecret(fingerprint("a", "first"))))
@@ -444,7 +454,11 @@ mod tests {
         let fixture = Fixture::new();
         let records = fixture.records();
         records.begin(&fixture.runtime, NAME).await.unwrap();
-        fixture.runtime.pull_image("public:1", None).await.unwrap();
+        fixture
+            .runtime
+            .pull_image("public:1", None, None)
+            .await
+            .unwrap();
         records
             .finish(&fixture.runtime, "public:1", false, &PullOutcome::Anonymous)
             .await

@@ -80,7 +80,9 @@ pub(super) fn is_valid(image: &str) -> bool {
         .filter(|(first, _)| is_registry(first) || first.contains(char::is_uppercase))
         .map_or(name, |(_, path)| path);
     let (repository, tag) = path.split_once(':').unwrap_or((path, DEFAULT_TAG));
-    !image.contains(char::is_whitespace)
+    let is_image_id = image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit());
+    !is_image_id
+        && !image.contains(char::is_whitespace)
         && is_component(tag)
         && repository.split('/').all(is_component)
         && !repository.contains(char::is_uppercase)
@@ -142,5 +144,11 @@ mod tests {
         for (name, normalized) in table {
             assert_eq!(normalize(name), normalized);
         }
+    }
+
+    #[test]
+    fn image_id_is_not_a_valid_name() {
+        assert!(!is_valid(&"a1".repeat(32)));
+        assert!(is_valid(&"z1".repeat(32)));
     }
 }

@@ -156,6 +156,23 @@ fn image_spec(image: &str) -> Option<wire::ImageSpec> {
     })
 }
 
+fn pull_request(
+    image: &str,
+    auth: Option<wire::AuthConfig>,
+    sandbox: Option<&wire::PodSandboxConfig>,
+) -> wire::PullImageRequest {
+    let image = wire::ImageSpec {
+        image: image.to_owned(),
+        annotations: sandbox.map(|s| s.annotations.clone()).unwrap_or_default(),
+        ..Default::default()
+    };
+    wire::PullImageRequest {
+        image: Some(image),
+        auth,
+        sandbox_config: sandbox.cloned(),
+    }
+}
+
 /// Returns the process ID in the JSON of a verbose container or sandbox status.
 fn pid_in(info: Option<&String>) -> Option<u32> {
     let info: serde_json::Value = serde_json::from_str(info?).ok()?;
@@ -741,13 +758,10 @@ impl PodRuntime for CriRuntime {
         &'a self,
         image: &'a str,
         auth: Option<wire::AuthConfig>,
+        sandbox: Option<&'a wire::PodSandboxConfig>,
     ) -> RuntimeFuture<'a, String> {
         Box::pin(async move {
-            let message = wire::PullImageRequest {
-                image: image_spec(image),
-                auth,
-                sandbox_config: None,
-            };
+            let message = pull_request(image, auth, sandbox);
             Ok(self
                 .image_client()
                 .pull_image(with_timeout(message, PULL_TIMEOUT))
@@ -979,5 +993,14 @@ mod tests {
     fn longest_grace_period_fits_into_a_deadline() {
         let request = with_timeout((), Duration::from_secs(i64::MAX.unsigned_abs()));
         assert!(request.metadata().contains_key("grpc-timeout"));
+    }
+
+    #[test]
+    fn pull_carries_the_sandbox_and_the_annotations_of_its_pod() {
+        let mut sandbox = wire::PodSandboxConfig::default();
+        sandbox.annotations.insert("a".into(), "b".into());
+        let request = pull_request("x:1", None, Some(&sandbox));
+        assert_eq!(request.image.unwrap().annotations, sandbox.annotations);
+        assert_eq!(request.sandbox_config, Some(sandbox));
     }
 }

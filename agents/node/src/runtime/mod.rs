@@ -318,11 +318,13 @@ pub trait PodRuntime: Send + Sync + 'static {
     /// Returns the image, or `None` if it is not present.
     fn image_status<'a>(&'a self, image: &'a str) -> RuntimeFuture<'a, Option<wire::Image>>;
 
-    /// Pulls an image and returns its reference.
+    /// Pulls an image and returns its reference. From the pod's `sandbox`, runtimes choose the
+    /// snapshotter and the signature policy.
     fn pull_image<'a>(
         &'a self,
         image: &'a str,
         auth: Option<wire::AuthConfig>,
+        sandbox: Option<&'a wire::PodSandboxConfig>,
     ) -> RuntimeFuture<'a, String>;
 
     fn list_images(&self) -> RuntimeFuture<'_, Vec<wire::Image>>;

@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use kontiki_machinery::duration;
-use kontiki_node::{CredentialProviderConfig, Registries};
+use kontiki_node::{CredentialProviderConfig, Registries, TokenAttributes};
 use kontiki_proto::settings_file;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 /// The versions of the configuration and of the providers' protocol. They have the same fields.
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
@@ -40,7 +39,7 @@ struct Provider {
     default_cache_duration: String,
     args: Option<Vec<String>>,
     env: Option<Vec<EnvVar>>,
-    token_attributes: Option<IgnoredAny>,
+    token_attributes: Option<TokenAttributes>,
 }
 
 #[derive(Deserialize)]
@@ -66,10 +65,11 @@ impl Provider {
             "the name must be that of a file, without slashes or spaces"
         );
         check_api_version(&self.api_version, "credentialprovider.kubelet.k8s.io")?;
-        ensure!(
-            self.token_attributes.is_none(),
-            "tokenAttributes is not supported: a provider must use the machine's own identity"
-        );
+        if let Some(attributes) = &self.token_attributes {
+            attributes
+                .validate(&self.api_version)
+                .context("invalid tokenAttributes")?;
+        }
         ensure!(
             !self.match_images.is_empty(),
             "matchImages must not be empty"
@@ -98,6 +98,7 @@ impl Provider {
             match_images: self.match_images,
             api_version: self.api_version,
             default_cache_duration,
+            token_attributes: self.token_attributes,
         })
     }
 }
@@ -194,7 +195,7 @@ providers:
             ("['*.example.com']", "[]", "must not be empty"),
             ("12h", "-1h", "defaultCacheDuration"),
             ("env:", "envs:", "unknown field"),
-            ("env:", "tokenAttributes:", "not supported"),
+            ("env:", "tokenAttributes: {}\n  env:", "missing field"),
         ] {
             let error = load(&CONFIG.replace(from, to)).unwrap_err();
             assert!(error.contains(message), "{to}: {error}");

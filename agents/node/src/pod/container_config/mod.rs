@@ -388,6 +388,7 @@ pub fn build_container_config(
         }),
         image: Some(wire::ImageSpec {
             image: string_or_empty(c.image.as_ref()),
+            user_specified_image: string_or_empty(c.image.as_ref()),
             ..Default::default()
         }),
         command: expanded(&c.command),

@@ -4,8 +4,10 @@ use super::error::{StepError, step_error};
 use super::work::PodWork;
 use crate::context::NodeContext;
 use crate::images::pull::ImagePuller;
+use crate::pod::container_config::build_sandbox_config;
 use crate::pod_spec::ephemeral::find_any_container;
 use crate::pod_spec::spec;
+use crate::runtime::wire::PodSandboxConfig;
 use crate::volumes::image;
 
 impl NodeContext {
@@ -14,7 +16,8 @@ impl NodeContext {
             return Ok(());
         };
         let is_abandoned = || work.pull_interest.strong_count() == 0;
-        let puller = self.image_puller(&is_abandoned);
+        let sandbox = self.sandbox_config_for_pull(work).await;
+        let puller = self.image_puller(sandbox.as_deref(), &is_abandoned);
         let mounted = spec(&work.pod)
             .volumes
             .iter()
@@ -69,7 +72,19 @@ impl NodeContext {
             .map_err(StepError::from)
     }
 
-    fn image_puller<'a>(&'a self, is_abandoned: &'a (dyn Fn() -> bool + Sync)) -> ImagePuller<'a> {
+    /// Returns `None` on an error, which the start of the container then meets and reports.
+    async fn sandbox_config_for_pull(&self, work: &PodWork) -> Option<Box<PodSandboxConfig>> {
+        let settings = self.pod_settings(work).await.ok()?;
+        let attempt = work.observed.latest_sandbox()?.attempt;
+        let config = build_sandbox_config(&work.pod, attempt, &self.log_dir, &self.node, &settings);
+        config.ok().map(Box::new)
+    }
+
+    fn image_puller<'a>(
+        &'a self,
+        sandbox: Option<&'a PodSandboxConfig>,
+        is_abandoned: &'a (dyn Fn() -> bool + Sync),
+    ) -> ImagePuller<'a> {
         ImagePuller {
             runtime: self.runtime.as_ref(),
             env: self.env.as_ref(),
@@ -78,6 +93,7 @@ impl NodeContext {
             pull_records: &self.pull_records,
             limiter: &self.pull_limiter,
             node_credentials: &self.node_credentials,
+            sandbox,
             is_abandoned,
         }
     }

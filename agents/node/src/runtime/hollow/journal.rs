@@ -543,7 +543,7 @@ mod tests {
         let a = run_pod(&node, "a").await;
         let b = run_pod(&node, "b").await;
         node.stop_sandbox(&b.0).await.unwrap();
-        node.pull_image("another", None).await.unwrap();
+        node.pull_image("another", None, None).await.unwrap();
         let rewritten = dir.path().join("new");
         compact(&rewritten, &node.lock()).unwrap();
         let mut copy = State::default();
