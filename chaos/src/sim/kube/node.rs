@@ -448,7 +448,7 @@ mod tests {
             let mut machine = Machine::new(1, 0, 0, &trace);
             let hollow = Arc::clone(&machine.runtime);
             hollow.set_pod_cidr("10.244.0.0/24").await.unwrap();
-            hollow.pull_image("demo", None).await.unwrap();
+            hollow.pull_image("demo", None, None).await.unwrap();
             let sandbox = hollow
                 .run_sandbox(PodSandboxConfig::default(), String::new())
                 .await
