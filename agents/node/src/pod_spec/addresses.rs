@@ -1,5 +1,7 @@
 //! The IP addresses of a pod.
 
+use std::net::IpAddr;
+
 use k8s_openapi::api::core::v1::Pod;
 
 use super::accessors::spec;
@@ -15,8 +17,17 @@ pub fn pod_ips(pod: &Pod, sandbox_ips: &[String], host_ips: &[String]) -> Vec<St
     [prefers_ipv6, !prefers_ipv6]
         .into_iter()
         .filter_map(|family| sandbox_ips.iter().find(|ip| is_ipv6(ip) == family))
-        .cloned()
+        .map(|ip| canonical(ip).unwrap_or_else(|| ip.clone()))
         .collect()
+}
+
+/// Some network plugins write leading zeros, which the API refuses.
+fn canonical(ip: &str) -> Option<String> {
+    if let Ok(address) = ip.parse::<IpAddr>() {
+        return Some(address.to_string());
+    }
+    let octets: Option<Vec<u8>> = ip.split('.').map(|octet| octet.parse().ok()).collect();
+    Some(IpAddr::from(<[u8; 4]>::try_from(octets?).ok()?).to_string())
 }
 
 #[cfg(test)]
@@ -34,6 +45,15 @@ mod tests {
         assert_eq!(
             pod_ips(&pod, &sandbox, &["2001:db8::1".into()]),
             ["fd00::2", "10.1.0.2"]
+        );
+    }
+
+    #[test]
+    fn addresses_from_the_runtime_get_their_canonical_form() {
+        let sandbox = ["010.002.000.007", "FD00:0:0:0:0:0:0:7"].map(str::to_owned);
+        assert_eq!(
+            pod_ips(&Pod::default(), &sandbox, &[]),
+            ["10.2.0.7", "fd00::7"]
         );
     }
 }

@@ -229,12 +229,17 @@ impl ConditionBuilder<'_> {
         }
         if resize::is_in_progress(self.pod, observed, pod_state) {
             let error = pod_state.resize.error.clone();
-            conditions.push(self.condition(
-                RESIZE_IN_PROGRESS,
-                true,
-                if error.is_some() { "Error" } else { "" },
-                error.unwrap_or_default(),
-            ));
+            let reason = if error.is_some() { "Error" } else { "" };
+            let mut condition =
+                self.condition(RESIZE_IN_PROGRESS, true, reason, error.unwrap_or_default());
+            // The node has not accepted the current generation, so it still works on an older one.
+            let mut previous = self.previous_conditions().iter();
+            if pod_state.resize.pending.is_some()
+                && let Some(previous) = previous.find(|c| c.type_ == RESIZE_IN_PROGRESS)
+            {
+                condition.observed_generation = previous.observed_generation;
+            }
+            conditions.push(condition);
         }
         conditions
     }

@@ -66,17 +66,18 @@ pub fn generate_pod_status(
         now_ms + node.wall_offset_ms,
     );
     let start_time = || {
-        (is_terminal || !pod_state.needs_admission)
+        (is_terminal || !(pod_state.needs_admission || pod_state.awaits_preemption))
             .then(|| to_time(pod_state.start_time_ms + node.wall_offset_ms))
     };
+    let in_same_phase = previous.filter(|s| s.phase.as_deref() == Some(phase));
     let mut status = PodStatus {
         phase: Some(phase.to_owned()),
         reason: failure
             .map(|v| v.reason.clone())
-            .or_else(|| previous?.reason.clone()),
+            .or_else(|| in_same_phase?.reason.clone()),
         message: failure
             .map(|v| v.message.clone())
-            .or_else(|| previous?.message.clone()),
+            .or_else(|| in_same_phase?.message.clone()),
         conditions: Some(conditions),
         start_time: previous
             .and_then(|s| s.start_time.clone())

@@ -214,3 +214,16 @@ fn foreign_conditions_and_transition_times_are_preserved() {
         .unwrap();
     assert_ne!(ready.last_transition_time, Some(old));
 }
+
+#[test]
+fn reason_of_another_component_ends_with_its_phase() {
+    let mut pod = pod("Always");
+    let observed = observe(&pod, &[("a", 0, running())]);
+    for (phase, expected) in [("Running", Some("Old")), ("Pending", None)] {
+        let previous = json!({"phase": phase, "reason": "Old", "message": "Old"});
+        pod.status = serde_json::from_value(previous).unwrap();
+        let status = pod_status(&pod, &observed, &ready_state());
+        assert_eq!(status.reason.as_deref(), expected);
+        assert_eq!(status.message.as_deref(), expected);
+    }
+}

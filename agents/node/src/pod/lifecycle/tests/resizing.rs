@@ -89,3 +89,20 @@ fn restarted_agent_restores_allocated_resources() {
         PodAllocation::of(&allocated)
     );
 }
+
+#[test]
+fn resize_in_progress_keeps_its_generation_while_a_later_one_is_pending() {
+    let mut pod = pod("Always");
+    let observed = observe(&pod, &[("a", 0, running())]);
+    let mut pod_state = ready_state();
+    pod_state.resize_interrupted = true;
+    pod.metadata.generation = Some(2);
+    pod.status = Some(pod_status(&pod, &observed, &pod_state));
+    pod.metadata.generation = Some(3);
+    pod_state.resize.pending = Some(("Deferred", String::new()));
+    let conditions = pod_status(&pod, &observed, &pod_state).conditions.unwrap();
+    for (name, generation) in [("PodResizeInProgress", 2), ("PodResizePending", 3)] {
+        let condition = conditions.iter().find(|c| c.type_ == name).unwrap();
+        assert_eq!(condition.observed_generation, Some(generation), "{name}");
+    }
+}
