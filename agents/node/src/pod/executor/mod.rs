@@ -189,7 +189,20 @@ impl NodeContext {
             .await
             .map_err(|e| retryable(&e))?;
         let node = node.and_then(|node| kontiki_control::decode::from_value::<Node>(&node).ok());
-        match node.and_then(|node| admission::check_affinity_and_taints(&work.pod, &node)) {
+        if node.is_none_or(|node| admission::check_affinity_and_taints(&work.pod, &node).is_none())
+        {
+            return Ok(());
+        }
+        // A rejection is final, so it must not rest on a cached Node.
+        let node = self
+            .objects
+            .client()
+            .get(Kind::Node, &key)
+            .await
+            .map_err(|e| retryable(&e))?;
+        let node: Node =
+            kontiki_control::decode::from_slice(&node.raw).map_err(|e| retryable(&e))?;
+        match admission::check_affinity_and_taints(&work.pod, &node) {
             Some(verdict) => Err(StepError {
                 is_permanent: true,
                 ..step_error(&verdict.reason, verdict.message)

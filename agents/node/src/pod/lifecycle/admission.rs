@@ -49,9 +49,14 @@ fn rejection(reason: impl Into<String>, message: impl std::fmt::Display) -> PodF
     }
 }
 
-/// Returns the name of the first resource that is insufficient for the pod, and a message that
-/// describes it.
-fn insufficient_resource(pod: &Pod, allocation: &NodeAllocation) -> Option<(String, String)> {
+/// A resource of which the node has too little for a pod.
+pub(super) struct Shortage {
+    pub(super) name: String,
+    pub(super) missing: i64,
+    message: String,
+}
+
+pub(super) fn shortages(pod: &Pod, allocation: &NodeAllocation) -> Vec<Shortage> {
     let mut used = Resources::default();
     for other in &allocation.other_pods {
         used.add(&requests(other));
@@ -72,7 +77,7 @@ fn insufficient_resource(pod: &Pod, allocation: &NodeAllocation) -> Option<(Stri
     });
     let demands = std::iter::once(("pods", 1, pod_count))
         .chain(known.map(|(name, amount)| (name, amount, used.get(name))));
-    demands.into_iter().find_map(|(name, requested, used)| {
+    let shortages = demands.filter_map(|(name, requested, used)| {
         let capacity = allocation.allocatable.get(name);
         let message = || {
             format!(
@@ -80,16 +85,27 @@ fn insufficient_resource(pod: &Pod, allocation: &NodeAllocation) -> Option<(Stri
             {requested}, used: {used}, capacity: {capacity}"
             )
         };
-        (used.saturating_add(requested) > capacity).then(|| (name.to_owned(), message()))
-    })
+        let missing = used.saturating_add(requested).saturating_sub(capacity);
+        (missing > 0).then(|| Shortage {
+            name: name.to_owned(),
+            missing,
+            message: message(),
+        })
+    });
+    shortages.collect()
 }
 
 /// Returns a rejection if the node has too few free resources for the pod, or if one of its host
 /// ports is in use.
 pub fn check_fit(pod: &Pod, allocation: &NodeAllocation) -> Option<PodFailure> {
-    if let Some((name, message)) = insufficient_resource(pod, allocation) {
+    if let Some(Shortage { name, message, .. }) = shortages(pod, allocation).first() {
         return Some(rejection(format!("OutOf{name}"), message));
     }
+    check_host_ports(pod, allocation)
+}
+
+/// Returns a rejection if one of the pod's host ports is in use.
+pub fn check_host_ports(pod: &Pod, allocation: &NodeAllocation) -> Option<PodFailure> {
     let ports = HostPort::from_pod(pod);
     let is_in_use = |port: &HostPort| {
         allocation.other_pods.iter().any(|other| {
@@ -122,7 +138,8 @@ pub fn check_resize_fit(pod: &Pod, allocation: &NodeAllocation) -> Option<(&'sta
             ));
         }
     }
-    insufficient_resource(pod, allocation).map(|(_, message)| ("Deferred", message))
+    let shortage = shortages(pod, allocation).into_iter().next()?;
+    Some(("Deferred", shortage.message))
 }
 
 /// Returns a sysctl's name with dots as separators. The first `.` or `/` is the separator, and the

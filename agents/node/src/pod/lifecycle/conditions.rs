@@ -77,9 +77,11 @@ pub fn generate_conditions(
     if inputs.outcome == Outcome::Active {
         pod_conditions.extend(builder.resize_conditions(observed, pod_state));
     }
-    if let Some(failure) = pod_state.failure.as_ref().filter(|_| {
-        pod_state.is_shutdown_victim || pod_state.purge.is_some_and(|purge| purge.disrupted)
-    }) {
+    if let Some(failure) = pod_state
+        .failure
+        .as_ref()
+        .filter(|_| pod_state.is_disrupted || pod_state.purge.is_some_and(|purge| purge.disrupted))
+    {
         pod_conditions.retain(|c| c.type_ != DISRUPTION_TARGET);
         pod_conditions.push(builder.condition(
             DISRUPTION_TARGET,

@@ -55,6 +55,9 @@ pub fn decide(pod: &Pod, observed: &ObservedPod, pod_state: &PodState, now_ms: i
         decision.push_unless_in_flight(pod_state, Op::Admit, Step::Admit);
         return decision;
     }
+    if pod_state.awaits_preemption {
+        return decision;
+    }
     if !pod_state.volumes_ready {
         decision.push_unless_in_flight(pod_state, Op::Volumes, Step::PrepareVolumes);
         return decision;

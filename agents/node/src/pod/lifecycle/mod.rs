@@ -12,7 +12,7 @@
 //!
 //! - [`pod_state`], [`removed`]: the in-memory state, and containers that the runtime has lost
 //! - [`decide`], [`step`]: the next steps of a pod
-//! - [`admission`], [`probe`], [`resize`], [`termination`]: the rules for each of these
+//! - [`admission`], [`preemption`], [`probe`], [`resize`], [`termination`]: the rules for each
 //! - [`restart_policy`], [`restart_all`], [`backoff`]: whether and when containers restart
 //! - [`status`], [`container_status`], [`conditions`], [`outcome`]: the pod's status
 
@@ -23,6 +23,7 @@ pub mod container_status;
 pub mod decide;
 pub mod outcome;
 pub mod pod_state;
+pub mod preemption;
 pub mod probe;
 pub mod removed;
 pub mod resize;

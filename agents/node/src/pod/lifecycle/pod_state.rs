@@ -63,6 +63,8 @@ pub struct PodFailure {
 
 /// The status reason of a pod that the node evicted because a resource ran low.
 pub const EVICTED: &str = "Evicted";
+/// The status reason of a pod that the node stopped for a critical pod.
+pub const PREEMPTING: &str = "Preempting";
 
 /// The status reason of a pod that has run longer than its `activeDeadlineSeconds`.
 pub const DEADLINE_EXCEEDED: &str = "DeadlineExceeded";
@@ -71,7 +73,7 @@ impl PodFailure {
     /// Returns whether the status shows this failure while the pod is still stopping, so that a
     /// restarted agent can restore it.
     pub fn is_reported_early(&self) -> bool {
-        [EVICTED, DEADLINE_EXCEEDED].contains(&self.reason.as_str())
+        [EVICTED, PREEMPTING, DEADLINE_EXCEEDED].contains(&self.reason.as_str())
     }
 }
 
@@ -115,6 +117,8 @@ pub struct PodState {
     pub start_time_ms: i64,
     /// Whether the pod has yet to pass admission.
     pub needs_admission: bool,
+    /// Whether this critical pod fits only once other pods have stopped.
+    pub awaits_preemption: bool,
     pub in_flight: BTreeSet<Op>,
     /// Whether the pod's volumes are set up.
     pub volumes_ready: bool,
@@ -162,8 +166,8 @@ pub struct PodState {
     pub purge: Option<Purge>,
     /// Upper limit of the grace period in seconds, once the host is shutting down.
     pub shutdown_grace: Option<i64>,
-    /// Whether `failure` is that of a shutdown of the host.
-    pub is_shutdown_victim: bool,
+    /// Whether `failure` is that of a shutdown of the host, or of a preemption.
+    pub is_disrupted: bool,
     /// Whether the pod may hold volumes and devices, which must be released when it has terminated.
     pub holds_resources: bool,
     /// Whether the pod's resource claims have been unprepared.

@@ -39,12 +39,17 @@ fn resize_rank(entry: &PodEntry) -> (Reverse<i32>, bool, i64) {
 }
 
 impl SyncLoop {
-    /// Returns the node's allocatable resources and all pods except `uid` that use them.
-    fn allocation_excluding(&self, uid: &str) -> NodeAllocation {
+    /// Returns the node's allocatable resources and the pods except `uid` that use them and that
+    /// `counts` accepts.
+    pub(super) fn allocation_of_others(
+        &self,
+        uid: &str,
+        counts: impl Fn(&PodEntry) -> bool,
+    ) -> NodeAllocation {
         let other_pods = self
             .pods
             .iter()
-            .filter(|(other, entry)| *other != uid && entry.occupies_resources())
+            .filter(|(other, entry)| *other != uid && entry.occupies_resources() && counts(entry))
             .map(|(_, e)| Arc::clone(&e.pod));
         NodeAllocation {
             allocatable: self.ctx.allocatable.clone(),
@@ -64,6 +69,8 @@ impl SyncLoop {
         };
         if entry.state.needs_admission {
             self.admit(uid);
+        } else if entry.state.awaits_preemption {
+            self.preempt_for(uid, now);
         } else if entry.desired != PodAllocation::of(&entry.pod) {
             for earlier in self.deferred_before(entry) {
                 self.try_resize(&earlier, now);
@@ -88,10 +95,16 @@ impl SyncLoop {
     }
 
     fn admit(&mut self, uid: &str) {
-        let allocation = self.allocation_excluding(uid);
+        let may_preempt = self.victims_for(uid).is_some();
+        let allocation = self.allocation_of_others(uid, |_| true);
         let Some(entry) = self.pods.get_mut(uid) else {
             return;
         };
+        let mut misfit = admission::check_fit(&entry.pod, &allocation);
+        if may_preempt && misfit.is_some() {
+            misfit = admission::check_host_ports(&entry.pod, &allocation);
+            entry.state.awaits_preemption = misfit.is_none();
+        }
         let is_shutting_down = *self.ctx.is_shutting_down.borrow();
         let rejection = is_shutting_down
             .then(shutdown::admission_failure)
@@ -104,7 +117,7 @@ impl SyncLoop {
                     message,
                 })
             })
-            .or_else(|| admission::check_fit(&entry.pod, &allocation));
+            .or(misfit);
         if let Some(PodFailure { reason, message }) = rejection {
             self.ctx
                 .events
@@ -115,11 +128,12 @@ impl SyncLoop {
             .needs_admission_step(&entry.pod, entry.bypassed_scheduler)
         {
             entry.state.needs_admission = false;
+            entry.dirty |= entry.state.awaits_preemption;
         }
     }
 
     fn try_resize(&mut self, uid: &str, now: i64) {
-        let allocation = self.allocation_excluding(uid);
+        let allocation = self.allocation_of_others(uid, |_| true);
         let Some(entry) = self.pods.get_mut(uid) else {
             return;
         };

@@ -6,7 +6,8 @@
 //!
 //! - `entry`, `clock`: the record of one pod, and the loop's clock
 //! - `observe`, `step_result`: apply what the runtime reports and what a step returned
-//! - `allocation`: admits pods and grants resizes
+//! - `allocation`, `preempt`: admit pods, grant resizes, and stop pods for critical ones
+//! - `image_backoff`: notices images that arrive while their pull is backing off
 //! - `report`: reports pod statuses
 //! - `eviction_manager`, `evict`: the task that requests evictions, and the loop's side of them
 //! - `shutdown_manager`, `shutdown`: the same for graceful node shutdown
@@ -19,8 +20,10 @@ mod clock;
 mod entry;
 mod evict;
 pub(crate) mod eviction_manager;
+mod image_backoff;
 pub(crate) mod mounted_objects;
 mod observe;
+mod preempt;
 mod report;
 mod shutdown;
 pub(crate) mod shutdown_manager;

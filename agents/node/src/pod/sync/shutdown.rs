@@ -43,7 +43,7 @@ fn fail_for_shutdown(entry: &mut PodEntry) {
         entry.state.failure = Some(admission_failure());
         return;
     }
-    entry.state.is_shutdown_victim = true;
+    entry.state.is_disrupted = true;
     entry.state.failure = Some(PodFailure {
         reason: TERMINATED_REASON.into(),
         message: TERMINATED_MESSAGE.into(),
