@@ -92,12 +92,10 @@ fn port_mappings(pod: &Pod) -> Vec<wire::PortMapping> {
 /// Returns the short hostname of a pod.
 pub fn hostname(pod: &Pod) -> String {
     let spec = spec(pod);
-    if let Some(name) = &spec.hostname_override {
-        return name.clone();
-    }
     let name = spec
-        .hostname
+        .hostname_override
         .clone()
+        .or_else(|| spec.hostname.clone())
         .filter(|name| !name.is_empty())
         .or_else(|| pod.metadata.name.clone())
         .unwrap_or_default();
@@ -689,5 +687,12 @@ mod tests {
             let names = Vec::from_iter(sandbox.linux.unwrap().sysctls.into_keys());
             assert_eq!(names, ["net.ipv4.conf.e/7.tag"]);
         }
+    }
+
+    #[test]
+    fn hostname_override_is_cut_to_63_characters() {
+        let spec = serde_json::json!({"containers": [], "hostnameOverride": "a".repeat(64)});
+        let pod = pod(serde_json::json!({"metadata": {}, "spec": spec}));
+        assert_eq!(hostname(&pod), "a".repeat(63));
     }
 }
