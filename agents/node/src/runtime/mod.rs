@@ -43,6 +43,13 @@ pub mod label {
     pub const RESOURCES: &str = "kontiki.dev/resources";
     /// Annotation: the pod-level resources that the container was created with, as JSON.
     pub const POD_RESOURCES: &str = "kontiki.dev/pod-resources";
+    /// Annotation: the container's `preStop` hook, as JSON. This and the next two let the agent run
+    /// the hook of an orphan.
+    pub const PRE_STOP_HANDLER: &str = "io.kubernetes.container.preStopHandler";
+    /// Annotation: the container's ports, as JSON.
+    pub const CONTAINER_PORTS: &str = "io.kubernetes.container.ports";
+    /// Annotation: present if the container uses the host network.
+    pub const HOST_NETWORK: &str = "kontiki.dev/host-network";
     /// Sandbox annotation: first host ID of the pod's user namespace range.
     pub const USERNS_BASE: &str = "kontiki.dev/first-user";
     /// Annotation: the pod's termination grace period in seconds at creation time. Used for orphans

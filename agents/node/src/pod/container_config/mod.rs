@@ -347,6 +347,20 @@ fn container_annotations(
         (label::TERMINATION_MESSAGE_FILE.to_owned(), message_file),
         (label::TERMINATION_MESSAGE_POLICY.to_owned(), policy),
     ]);
+    let hook = container
+        .lifecycle
+        .as_ref()
+        .and_then(|l| l.pre_stop.as_ref());
+    let host_network = spec(pod).host_network.filter(|is_used| *is_used);
+    for (key, value) in [
+        (label::PRE_STOP_HANDLER, serde_json::json!(hook)),
+        (label::CONTAINER_PORTS, serde_json::json!(container.ports)),
+        (label::HOST_NETWORK, serde_json::json!(host_network)),
+    ] {
+        if !value.is_null() {
+            result.insert(key.to_owned(), value.to_string());
+        }
+    }
     // Serialization cannot fail, because quantities are strings.
     for (key, resources) in [
         (label::RESOURCES, &container.resources),

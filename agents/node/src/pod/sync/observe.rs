@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ContainerUser, LinuxContainerUser, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerUser, Lifecycle, LinuxContainerUser, Pod, PodSpec,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cgroups::run_blocking;
@@ -31,6 +33,8 @@ pub(super) struct RuntimePod {
     pub(super) grace: i64,
     /// The first host UID of the pod's user namespace, if it has one.
     pub(super) userns_base: Option<u32>,
+    /// The running containers that have a `preStop` hook.
+    with_hooks: Vec<wire::Container>,
 }
 
 /// Lists all pods in the runtime, by UID. Ignores sandboxes and containers that have no pod UID
@@ -65,10 +69,15 @@ pub(super) async fn relist(
         let Some(uid) = container.labels.get(label::POD_UID) else {
             continue;
         };
-        pods.entry(uid.clone())
-            .or_default()
+        let runtime_pod = pods.entry(uid.clone()).or_default();
+        runtime_pod
             .fingerprint
-            .push((container.id, container.state));
+            .push((container.id.clone(), container.state));
+        if container.state() == wire::ContainerState::ContainerRunning
+            && container.annotations.contains_key(label::PRE_STOP_HANDLER)
+        {
+            runtime_pod.with_hooks.push(container);
+        }
     }
     for runtime_pod in pods.values_mut() {
         runtime_pod.fingerprint.sort();
@@ -87,11 +96,33 @@ pub(super) fn orphan_pod(uid: &str, runtime_pod: &RuntimePod, now_ms: i64) -> Po
         deletion_grace_period_seconds: Some(runtime_pod.grace),
         ..ObjectMeta::default()
     };
+    let with_hooks = || runtime_pod.with_hooks.iter();
+    let spec = PodSpec {
+        containers: with_hooks().filter_map(restore_hook).collect(),
+        host_network: Some(with_hooks().any(|c| c.annotations.contains_key(label::HOST_NETWORK))),
+        ..PodSpec::default()
+    };
     Pod {
         metadata,
-        spec: Some(PodSpec::default()),
+        spec: Some(spec),
         status: None,
     }
+}
+
+/// Restores as much of a container's spec as its `preStop` hook needs.
+fn restore_hook(listed: &wire::Container) -> Option<Container> {
+    let pre_stop = serde_json::from_str(listed.annotations.get(label::PRE_STOP_HANDLER)?)
+        .inspect_err(|error| tracing::warn!(%error, id = listed.id, "cannot read a preStop hook"));
+    let ports = listed.annotations.get(label::CONTAINER_PORTS);
+    Some(Container {
+        name: listed.metadata.as_ref()?.name.clone(),
+        ports: ports.and_then(|text| serde_json::from_str(text).ok()),
+        lifecycle: Some(Lifecycle {
+            pre_stop: pre_stop.ok(),
+            ..Lifecycle::default()
+        }),
+        ..Container::default()
+    })
 }
 
 /// Queries the full state of one pod. Exited containers no longer change, so they are copied from
