@@ -150,6 +150,12 @@ pub struct HollowRuntime {
 }
 
 impl HollowRuntime {
+    /// Adds an image without a pull.
+    #[cfg(test)]
+    pub(crate) fn import_image(&self, name: &str) {
+        self.lock_if_up().unwrap().images.insert(name.into(), 1);
+    }
+
     /// Creates a runtime without pods or a journal.
     pub fn new(env: Arc<dyn Env>, options: HollowOptions) -> Self {
         let images = options

@@ -471,7 +471,7 @@ pub fn advance_crash_backoff(
     now_ms: i64,
 ) {
     let Some(observed) = observed else { return };
-    let Some((_, ran_ms)) = pod_state.exit_ms(observed) else {
+    let Some((exited_ms, ran_ms)) = pod_state.exit_ms(observed) else {
         return;
     };
     let is_reset =
@@ -479,7 +479,11 @@ pub fn advance_crash_backoff(
     let backoff = if is_reset {
         Backoff::default()
     } else {
-        crash_backoff(pod_state, observed).advance(now_ms, ran_ms)
+        // The time since the exit was spent in backoff, and does not count towards a reset.
+        Backoff {
+            last_update_ms: now_ms,
+            ..crash_backoff(pod_state, observed).advance(exited_ms, ran_ms)
+        }
     };
     pod_state
         .crash_backoffs

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kontiki_base::object::ObjectKey;
 use kontiki_control::meta;
 
+use super::image_backoff::ImageChecks;
 use super::observe::Fingerprint;
 use crate::devices::PodDevices;
 use crate::eviction::rank::NODE_PRESSURE_PREFIX;
@@ -65,6 +66,7 @@ pub(super) struct PodEntry {
     pub(super) pending_since_ms: Option<i64>,
     /// Replaced to tell the image pulls in flight that the pod no longer needs them.
     pub(super) pull_interest: Arc<()>,
+    pub(super) image_checks: ImageChecks,
 }
 
 impl PodEntry {
@@ -137,6 +139,7 @@ impl PodEntry {
             is_refreshing: false,
             pending_since_ms: needs_admission.then_some(now_ms),
             pull_interest: Arc::new(()),
+            image_checks: ImageChecks::default(),
         }
     }
 

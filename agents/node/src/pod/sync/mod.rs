@@ -96,6 +96,8 @@ pub enum SyncInput {
         kind: ProbeKind,
         outcome: ProbeOutcome,
     },
+    /// An image that this pod has failed to pull is on the node.
+    ImageFound { uid: String, image: String },
     /// The result of a relist of the runtime.
     Relisted(RelistResult),
     /// The volumes of the pod with this UID have been refreshed.
@@ -252,6 +254,7 @@ impl SyncLoop {
                 kind,
                 outcome,
             } => self.handle_probe_result(&uid, &id, &name, kind, outcome),
+            SyncInput::ImageFound { uid, image } => self.handle_image_found(&uid, image),
             SyncInput::Relisted(relist_result) => self.handle_relist(relist_result),
             SyncInput::MountedObjectsChanged(keys) => self.schedule_volume_refresh(&keys),
             SyncInput::VolumesRefreshed(uid) => {
@@ -644,6 +647,7 @@ impl SyncLoop {
             self.spawn_probe(uid, &work, id, name, kind);
         }
         self.refresh_volumes_if_due(uid, now);
+        self.check_images_in_backoff(uid, now);
         self.report_status(uid, now);
         if let Some(entry) = self.pods.get(uid) {
             self.pod_registry.upsert(uid, &entry.pod, &entry.observed);

@@ -52,15 +52,21 @@ pub(super) fn apply(pod_state: &mut PodState, step: Step, result: Result<(), Ste
         }
         (Step::PullImage { name } | Step::StartContainer { name, .. }, Err(e)) => {
             pod_state.image_ready.remove(&name);
-            // A missing object that the container refers to can be created at any time, so that
-            // delay stays constant. A failing image or command is likely to fail again.
-            let is_config_error = e.reason == "CreateContainerConfigError";
+            // A missing object, file or preloaded image can appear at any time, so that delay stays
+            // constant. A failing pull or command is likely to fail again.
+            let is_local_error = matches!(
+                e.reason.as_str(),
+                "CreateContainerConfigError"
+                    | "CreateContainerError"
+                    | "ErrImageNeverPull"
+                    | "ImageInspectError"
+            );
             let previous = pod_state
                 .blocked
                 .get(&name)
                 .map(|b| b.backoff)
                 .unwrap_or_default();
-            let next_backoff = if is_config_error {
+            let next_backoff = if is_local_error {
                 Backoff::initial(now)
             } else {
                 previous.advance(now, 0)
@@ -119,5 +125,32 @@ pub(super) fn apply(pod_state: &mut PodState, step: Step, result: Result<(), Ste
             | Step::FailPod(_),
             _,
         ) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_on_the_node_is_retried_without_a_growing_delay() {
+        for (reason, delay_ms) in [
+            ("ErrImagePull", 40_000),
+            ("ErrImageNeverPull", 10_000),
+            ("ImageInspectError", 10_000),
+            ("CreateContainerError", 10_000),
+        ] {
+            let mut pod_state = PodState::default();
+            for _ in 0..3 {
+                let error = crate::pod::executor::step_error(reason, "");
+                apply(
+                    &mut pod_state,
+                    Step::PullImage { name: "c".into() },
+                    Err(error),
+                    0,
+                );
+            }
+            assert_eq!(pod_state.blocked["c"].until_ms, delay_ms, "{reason}");
+        }
     }
 }

@@ -231,3 +231,17 @@ fn container_that_is_stopped_for_a_dead_sandbox_runs_again() {
         );
     }
 }
+
+#[test]
+fn time_in_backoff_does_not_count_towards_its_reset() {
+    let pod = pod("Always");
+    let observed = observe(&pod, &[("a", 9, exited(1))]);
+    let mut pod_state = ready_state();
+    let backoff = Backoff {
+        delay_ms: 300_000,
+        last_update_ms: NOW - 400_000,
+    };
+    pod_state.crash_backoffs.insert("a".into(), backoff);
+    advance_crash_backoff(&mut pod_state, &pod, observed.latest("a"), NOW + 300_000);
+    assert_eq!(pod_state.crash_backoffs["a"].delay_ms, 300_000);
+}

@@ -1,4 +1,4 @@
-//! Tests of slow pulls, `postStart` hooks, and the files of old container instances.
+//! Tests of slow pulls, lifecycle hooks, and the files of old container instances.
 
 use super::*;
 
@@ -101,4 +101,51 @@ async fn files_of_an_old_instance_are_deleted_with_it() {
         .wait_until("the files are deleted", are_deleted)
         .await;
     assert!(kept.iter().all(|path| path.exists()));
+}
+
+#[tokio::test]
+async fn pre_stop_hook_runs_for_a_pod_that_was_removed_while_the_agent_was_down() {
+    let mut fixture = Fixture::new().await;
+    add_pod_with_hooks(&fixture, ["exit", "0"]);
+    fixture
+        .wait_until("the pod runs", |s| phase(s, "web") == "Running")
+        .await;
+    fixture.stop().await;
+    fixture.server.update_state(|s| s.pods.clear());
+    fixture.start();
+    let has_run = |s: &FakeServer| has_event(s, "FailedPreStopHook");
+    fixture.wait_until("the hook has run", has_run).await;
+}
+
+#[tokio::test]
+async fn image_that_is_imported_ends_the_backoff_of_its_pull() {
+    let fixture = Fixture::new().await;
+    let skip = |seconds| {
+        fixture
+            .env
+            .skipped_seconds
+            .fetch_add(seconds, Ordering::Relaxed);
+        fixture.server.update_state(|_| {});
+    };
+    let image = "invalid.invalid/x:1";
+    fixture.add_pod("web", single_container_spec(image), json!({}));
+    let has_long_backoff = |s: &FakeServer| {
+        skip(5);
+        let statuses = s.state().statuses.get("web").cloned().unwrap_or_default();
+        let is_failed_pull = |status: &&Value| status.to_string().contains("ErrImagePull");
+        statuses.iter().filter(is_failed_pull).count() >= 5
+    };
+    fixture
+        .wait_until("pulls keep failing", has_long_backoff)
+        .await;
+    fixture.runtime.import_image(image);
+    let imported_at = fixture.env.now_mono();
+    let runs = |s: &FakeServer| {
+        // The backoff has more than a minute left.
+        if fixture.env.now_mono().since(imported_at).as_secs() < 30 {
+            skip(10);
+        }
+        phase(s, "web") == "Running"
+    };
+    fixture.wait_until("the pod runs", runs).await;
 }
