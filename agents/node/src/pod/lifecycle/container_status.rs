@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
 
 use super::backoff::format_go_duration;
 use super::decide::{crash_backoff, is_in_backoff, should_terminate};
-use super::pod_state::PodState;
+use super::pod_state::{Op, PodState};
 use super::removed::unknown_termination;
 use super::restart_policy::{RESTARTING_ALL_REASON, should_be_restarted};
 use super::{full_name, probe, reported_container_statuses, resize, restart_all};
@@ -169,7 +169,28 @@ impl StatusBuilder<'_> {
         reported_container_statuses(self.pod).find(|c| c.name == name)
     }
 
+    /// Returns the last reported status while a restart is under way. Clients read a waiting state
+    /// with a higher restart count as a container that has already crashed again.
+    fn status_before_restart(&self, c: &Container) -> Option<&ContainerStatus> {
+        let latest = self.observed.latest(&c.name).filter(|s| s.attempt > 0)?;
+        let is_starting = match latest.state {
+            ObservedState::Created => self.pod_state.is_in_flight(&Op::Start(c.name.clone())),
+            ObservedState::Running { .. } => self.pod_state.awaits_post_start(c),
+            _ => false,
+        };
+        let reported = self.reported_status(&c.name).filter(|_| is_starting)?;
+        reported
+            .state
+            .as_ref()?
+            .running
+            .is_none()
+            .then_some(reported)
+    }
+
     fn container_status(&self, c: &Container, kind: ContainerKind) -> ContainerStatus {
+        if let Some(reported) = self.status_before_restart(c) {
+            return reported.clone();
+        }
         let observed = self.observed.latest(&c.name);
         let state = observed.map_or_else(
             || self.missing_container_state(c, kind),

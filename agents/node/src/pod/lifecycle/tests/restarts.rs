@@ -245,3 +245,20 @@ fn time_in_backoff_does_not_count_towards_its_reset() {
     advance_crash_backoff(&mut pod_state, &pod, observed.latest("a"), NOW + 300_000);
     assert_eq!(pod_state.crash_backoffs["a"].delay_ms, 300_000);
 }
+
+#[test]
+fn restart_count_rises_only_with_the_started_container() {
+    let mut pod = pod("Always");
+    let mut pod_state = ready_state();
+    pod_state.in_flight.insert(Op::Start("a".into()));
+    pod.status = Some(pod_status(
+        &pod,
+        &observe(&pod, &[("a", 0, exited(1))]),
+        &pod_state,
+    ));
+    for (state, count) in [(ObservedState::Created, 0), (running(), 1), (exited(1), 1)] {
+        let observed = observe(&pod, &[("a", 0, exited(1)), ("a", 1, state)]);
+        let status = pod_status(&pod, &observed, &pod_state);
+        assert_eq!(status.container_statuses.unwrap()[0].restart_count, count);
+    }
+}
