@@ -83,6 +83,8 @@ pub(crate) struct Metrics {
     /// A gauge, because the encoder would add `_total` to the name of a counter.
     evictions: Family<[(&'static str, String); 1], Gauge>,
     pub(crate) pod_start_duration: Histogram,
+    pub(crate) userns_pod_errors: Counter,
+    pub(crate) userns_pod_starts: Counter,
     pub(crate) relist_duration: Histogram,
     pub(crate) relist_interval: Histogram,
 }
@@ -103,6 +105,8 @@ impl Metrics {
             storage_errors: Family::default(),
             evictions: Family::default(),
             pod_start_duration: Histogram::new(pod_start_buckets),
+            userns_pod_errors: Counter::default(),
+            userns_pod_starts: Counter::default(),
             relist_duration: default_histogram(),
             relist_interval: default_histogram(),
         }
@@ -153,6 +157,16 @@ impl Metrics {
             "kubelet_pod_start_duration_seconds",
             "Time from when the node first sees a pod until the pod is running",
             self.pod_start_duration.clone(),
+        );
+        registry.register(
+            "kubelet_started_user_namespaced_pods",
+            "Cumulative number of attempts to start pods with a user namespace",
+            self.userns_pod_starts.clone(),
+        );
+        registry.register(
+            "kubelet_started_user_namespaced_pods_errors",
+            "Cumulative number of errors in starting pods with a user namespace",
+            self.userns_pod_errors.clone(),
         );
         registry.register(
             "kubelet_pleg_relist_duration_seconds",

@@ -123,6 +123,16 @@ pub struct PodObservation {
     devices: PodDevices,
 }
 
+/// Counts the first containers too, because a faulty user namespace often shows only there.
+fn count_userns_start(pod: &Pod, step: &Step, has_failed: bool) {
+    let is_sandbox = matches!(step, Step::CreateSandbox { .. });
+    let is_first_start = matches!(step, Step::StartContainer { attempt: 0, .. });
+    if spec(pod).host_users == Some(false) && (is_sandbox || is_first_start) {
+        METRICS.userns_pod_starts.inc_by(is_sandbox.into());
+        METRICS.userns_pod_errors.inc_by(has_failed.into());
+    }
+}
+
 /// The state of the sync loop.
 pub(crate) struct SyncLoop {
     clock: Clock,
@@ -741,6 +751,7 @@ impl SyncLoop {
             Box::pin(async move {
                 let started_at = ctx.env.now_mono();
                 let result = ctx.execute_step(&work, step.clone()).await;
+                count_userns_start(&work.pod, &step, result.is_err());
                 let operation = match step {
                     Step::CreateSandbox { .. } => Some("create"),
                     Step::Resize(_) => Some("update"),

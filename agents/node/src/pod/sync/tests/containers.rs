@@ -149,3 +149,19 @@ async fn image_that_is_imported_ends_the_backoff_of_its_pull() {
     };
     fixture.wait_until("the pod runs", runs).await;
 }
+
+#[tokio::test]
+async fn starts_and_failures_of_pods_with_a_user_namespace_are_counted() {
+    let metrics = &crate::metrics::METRICS;
+    let starts = metrics.userns_pod_starts.get();
+    let errors = metrics.userns_pod_errors.get();
+    let fixture = Fixture::new().await;
+    let mut spec = single_container_spec("x:1");
+    spec["hostUsers"] = false.into();
+    spec["runtimeClassName"] = "missing".into();
+    fixture.add_pod("web", spec, json!({}));
+    let is_counted = |_: &FakeServer| {
+        metrics.userns_pod_starts.get() > starts && metrics.userns_pod_errors.get() > errors
+    };
+    fixture.wait_until("both counters rise", is_counted).await;
+}
