@@ -1,8 +1,9 @@
 //! Generates the configuration of a testbed node's containerd.
 
 use std::path::Path;
+use std::process::Command;
 
-use super::exec::{TestbedError, with_path};
+use super::exec::{TestbedError, output, with_path};
 use super::mount_points::{CNI_BIN_DIR, CNI_CONF_DIR};
 use super::plan::NodePlan;
 use super::preflight::find_binary;
@@ -19,6 +20,11 @@ pub(super) fn write_config(node: &NodePlan) -> Result<std::path::PathBuf, Testbe
     Ok(path)
 }
 
+/// Tries it in a child process, because in a user namespace the capability is not enough.
+fn can_lower_oom_score() -> bool {
+    output(Command::new("sh").args(["-c", "echo -999 > /proc/self/oom_score_adj"])).is_ok()
+}
+
 fn render_config(node: &NodePlan, runc: &Path) -> String {
     let dir = node.runtime_dir();
     let dir = dir.display();
@@ -31,9 +37,8 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
   address = "{socket}"
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "{PAUSE_IMAGE}"
-  disable_apparmor = true
   # Without CAP_SYS_RESOURCE a lower oom_score_adj cannot be set, and sandboxes would not start.
-  restrict_oom_score_adj = true
+  restrict_oom_score_adj = {restrict_oom_score}
   disable_tcp_service = true
   stream_server_address = "{address}"
   stream_server_port = "10010"
@@ -56,6 +61,7 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
 "#,
         socket = node.cri_socket.display(),
         address = node.ip,
+        restrict_oom_score = !can_lower_oom_score(),
         runc = runc.display(),
     )
 }
