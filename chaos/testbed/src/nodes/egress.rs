@@ -77,22 +77,7 @@ pub(super) fn enable(plan: &Plan) -> Result<(), TestbedError> {
     {
         set_forwarding(device, true)?;
     }
-    let drops_by_default = iptables_forward_chain().is_some_and(|rules| {
-        rules.contains("-P FORWARD DROP")
-            || rules.contains("-A FORWARD -j REJECT")
-            || rules.contains("-A FORWARD -j DROP")
-    });
-    if drops_by_default {
-        remove_iptables_rules(plan)?;
-        for rule in iptables_accept_rules(plan) {
-            output(
-                Command::new("iptables")
-                    .args(["-w", "-I", "FORWARD"])
-                    .args(rule.split(' ')),
-            )?;
-        }
-    }
-    Ok(())
+    super::firewall::allow_forwarding(plan)
 }
 
 /// Returns whether the testbed's nftables table exists. Returns false without `nft`, or without the
@@ -103,7 +88,6 @@ pub(super) fn is_enabled(plan: &Plan) -> bool {
 
 /// Disables outbound NAT. Succeeds if it is not enabled.
 pub(super) fn disable(plan: &Plan) -> Result<(), TestbedError> {
-    remove_iptables_rules(plan)?;
     let table = table_name(plan);
     nft(&format!("table ip {table}\ndelete table ip {table}\n"))?;
     // Other clusters on this host may still need forwarding.
@@ -161,36 +145,6 @@ table ip {table} {{
 /// Applies a ruleset. It is passed as one argument, and so applied as one transaction.
 fn nft(text: &str) -> Result<(), TestbedError> {
     output(Command::new("nft").arg(text)).map(drop)
-}
-
-/// Returns the rules of the host's iptables `FORWARD` chain, or `None` if iptables is not usable.
-fn iptables_forward_chain() -> Option<String> {
-    output(Command::new("iptables").args(["-w", "-S", "FORWARD"])).ok()
-}
-
-/// Returns the iptables rules that let the testbed's traffic through a firewall that drops by
-/// default.
-fn iptables_accept_rules(plan: &Plan) -> [String; 2] {
-    let uplink = &plan.uplink;
-    [
-        format!("-i {uplink} -j ACCEPT"),
-        format!("-o {uplink} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"),
-    ]
-}
-
-fn remove_iptables_rules(plan: &Plan) -> Result<(), TestbedError> {
-    let rules = iptables_forward_chain().unwrap_or_default();
-    for rule in iptables_accept_rules(plan)
-        .iter()
-        .filter(|rule| rules.contains(rule.as_str()))
-    {
-        output(
-            Command::new("iptables")
-                .args(["-w", "-D", "FORWARD"])
-                .args(rule.split(' ')),
-        )?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

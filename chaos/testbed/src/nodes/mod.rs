@@ -20,6 +20,7 @@
 //! - `node`: starts and removes one node.
 //! - `standalone`: a node whose network the caller provides.
 //! - `network`, `egress`: the namespaces, the bridge and outbound NAT.
+//! - `firewall`: the rules in the host's iptables firewall.
 //! - `dns`: the nodes' `resolv.conf`, and a forwarder to the host's resolvers.
 //! - `cgroup`: the cgroups of a node.
 //! - `containerd`: containerd's configuration.
@@ -31,6 +32,7 @@ mod containerd;
 mod dns;
 mod egress;
 mod exec;
+mod firewall;
 mod mount_points;
 mod network;
 mod node;
@@ -101,6 +103,7 @@ impl Testbed {
     pub(crate) fn up(&self) -> Result<(), TestbedError> {
         let _changing = self.begin_change();
         network::ensure_bridge(&self.plan)?;
+        firewall::allow_input(&self.plan)?;
         for node in &self.plan.nodes {
             node::ensure_running(&self.plan, node)?;
         }
@@ -164,6 +167,7 @@ impl Testbed {
             outcome = node::remove(&self.plan.node(index)).and(outcome);
         }
         outcome = network::remove_bridge(&self.plan).and(outcome);
+        outcome = firewall::remove_rules(&self.plan).and(outcome);
         egress::disable(&self.plan).and(outcome)
     }
 

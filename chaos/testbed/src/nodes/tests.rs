@@ -209,6 +209,31 @@ fn egress_traffic_is_masqueraded_with_host_address() {
 }
 
 #[test]
+fn nodes_reach_a_host_whose_firewall_denies_by_default() {
+    if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+        return kontiki_skip::skip("creating a network namespace requires root");
+    }
+    with_testbed(1, |testbed| {
+        let iptables = |args: &[&str]| exec::output(Command::new("iptables").args(args)).unwrap();
+        exec::ip("link set lo up").unwrap();
+        iptables(&["-w", "-P", "INPUT", "DROP"]);
+        iptables(&["-w", "-P", "FORWARD", "DROP"]);
+        let closed = iptables(&["-w", "-S"]);
+        testbed.up().unwrap();
+        let listener = std::net::TcpListener::bind((testbed.host_ip(), 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let connect = format!("exec 3<>/dev/tcp/{}/{port}", testbed.host_ip());
+        run_on(testbed.node(0), &["timeout", "20", "bash", "-c", &connect]);
+
+        let opened = iptables(&["-w", "-S"]);
+        testbed.up().unwrap();
+        assert_eq!(iptables(&["-w", "-S"]), opened);
+        Testbed::clean(&testbed.layout().data_dir).unwrap();
+        assert_eq!(iptables(&["-w", "-S"]), closed);
+    });
+}
+
+#[test]
 fn second_up_adopts_nodes_and_recovers_from_crashes() {
     with_testbed(1, |testbed| {
         testbed.up().unwrap();
