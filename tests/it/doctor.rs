@@ -120,6 +120,25 @@ fn doctor_names_a_firewall_and_an_overlap_with_their_remedies() {
 }
 
 #[test]
+fn doctor_names_the_ports_that_iptables_closes_until_its_remedy_is_run() {
+    let script = r#": > config.yaml
+        iptables -w -P INPUT DROP
+        iptables -w -A INPUT -p tcp --dport 2379:2381 -j ACCEPT
+        iptables -w -A INPUT -p udp --dport 6443 -j ACCEPT
+        "$0" doctor --config config.yaml | grep -o 'iptables -I .*' | tee remedy
+        sh remedy
+        ! "$0" doctor --config config.yaml | grep 'no firewall rule'"#;
+    if !have("iptables") {
+        return;
+    }
+    let Some(output) = on_machine(&["address add 192.0.2.1/24 dev eth0"], script) else {
+        return;
+    };
+    let remedy = output.expect_ok();
+    assert!(remedy.contains("--dports 6443,10250 "), "{remedy}");
+}
+
+#[test]
 fn doctor_names_the_ports_of_a_node_that_are_in_use() {
     let script = r#": > config.yaml
         python3 -c 'import socket, subprocess, sys

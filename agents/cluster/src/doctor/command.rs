@@ -20,6 +20,7 @@ use crate::config::server::ServerArgs;
 use crate::host::address;
 use crate::host::environment::server_env_file;
 use crate::host::paths::{default_config_path, default_prefix};
+use crate::store::config::peer_listen_address;
 
 const DEFAULT_PORTS: [(&str, u16); 4] = [
     ("listen-api", 6_443),
@@ -116,6 +117,8 @@ async fn check_server(args: &DoctorArgs, server: &ServerArgs) -> Result<Vec<Find
     };
     let mut findings = machine.check_common(network.backend).await;
     findings.extend(machine.check_advertised(false));
+    let listeners = [server.listen_api, peer_listen_address(&server.member)];
+    findings.extend(machine.check_reachable(&listeners));
     findings.push(check_backups(server, &args.config).await);
     Ok(findings)
 }
@@ -168,6 +171,7 @@ async fn check_agent(args: &DoctorArgs, agent: &AgentArgs) -> Result<Vec<Finding
             .check_common(chosen.unwrap_or(network.backend))
             .await,
     );
+    findings.extend(machine.check_reachable(&[agent.listen]));
     if let Some(socket) = &agent.cri_socket {
         let backend = chosen.or(Some(network.backend).filter(|backend| *backend == Backend::None));
         findings.extend(machine.check_node(Ok(socket), backend).await);

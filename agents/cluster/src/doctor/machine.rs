@@ -7,7 +7,7 @@ use kontiki_control::cluster_network::{Backend, ClusterNetwork};
 use kontiki_proto::machine::Description;
 
 use super::report::{Check, Finding};
-use super::{kernel, network, runtime};
+use super::{closed_ports, kernel, network, runtime};
 
 /// What is known about the machine and its cluster.
 pub(crate) struct Machine<'a> {
@@ -35,9 +35,21 @@ impl Machine<'_> {
         }
         if !self.ports.is_empty() {
             findings.extend(network::check_ports(&self.ports));
+            // The cluster itself does not use the port for etcd clients.
+            let needed = self
+                .ports
+                .iter()
+                .filter(|(flag, _)| *flag != "listen-client");
+            let listeners: Vec<_> = needed.map(|(_, address)| *address).collect();
+            findings.extend(self.check_reachable(&listeners));
         }
         findings.push(kernel::check_clock(self.cluster.map(|cluster| cluster.now)));
         findings
+    }
+
+    /// Checks that the firewall admits connections to these listeners.
+    pub(super) fn check_reachable(&self, listeners: &[SocketAddr]) -> Option<Finding> {
+        closed_ports::check(self.network.primary_family(), listeners)
     }
 
     /// Checks the address of a server. `was_guessed` is whether it came from the default route.

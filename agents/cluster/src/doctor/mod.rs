@@ -2,10 +2,11 @@
 //! `kontiki doctor` and `install` run these checks.
 //!
 //! - `report`: the findings.
-//! - `kernel`, `runtime`, `network`: the checks.
+//! - `kernel`, `runtime`, `network`, `closed_ports`: the checks.
 //! - `machine`: which checks apply to which role.
 //! - `command`: `kontiki doctor`.
 
+mod closed_ports;
 pub mod command;
 mod kernel;
 pub(crate) mod machine;
