@@ -4,11 +4,13 @@
 //! It uses a single build: the whole workspace with debug assertions. `cargo verify release` also
 //! builds the optimized binary, checks that a seed produces the same run in both
 //! builds, simulates hundreds of clusters, and runs `kontiki chaos matrix` and the soak plan.
+//! `cargo verify host` runs only its checks on a Debian virtual machine, which are in `../host`.
 //!
 //! No step builds a single package. Cargo recompiles a crate for each feature set, and a package on
 //! its own resolves different features than the whole workspace.
 
 use std::io;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -24,6 +26,8 @@ enum Step {
     /// Runs both builds and requires identical output, so that a failure found with one can be
     /// reproduced with the other.
     BothBuilds(&'static [&'static str]),
+    /// Runs the optimized build and the runtime tests on a Debian virtual machine.
+    Host,
 }
 
 impl Step {
@@ -31,6 +35,7 @@ impl Step {
     fn command_line(self) -> String {
         let (program, args) = match self {
             Self::Cargo(args) => ("cargo", args),
+            Self::Host => ("cargo", &["verify", "host"][..]),
             Self::DebugBuild(args) | Self::ReleaseBuild(args) | Self::BothBuilds(args) => {
                 ("kontiki", args)
             }
@@ -46,6 +51,7 @@ impl Step {
             Self::DebugBuild(args) => succeeds(kontiki("debug", args)),
             Self::ReleaseBuild(args) => succeeds(kontiki("release", args)),
             Self::BothBuilds(args) => builds_agree(args),
+            Self::Host => succeeds(host()),
         }
     }
 }
@@ -106,6 +112,7 @@ const STEPS: &[(&str, Step)] = &[
 /// takes as long as everything else.
 const RELEASE_STEPS: &[(&str, Step)] = &[
     ("slow tests", Step::Cargo(SLOW_TESTS_ARGS)),
+    ("parity with kube-apiserver", Step::Cargo(PARITY_ARGS)),
     (
         "release build",
         Step::Cargo(&["build", "--locked", "--release", "--quiet"]),
@@ -153,6 +160,7 @@ const RELEASE_STEPS: &[(&str, Step)] = &[
         "full load",
         Step::ReleaseBuild(&["chaos", "real", "--plan", "full-load"]),
     ),
+    ("Debian host", Step::Host),
     (
         "sick servers",
         Step::ReleaseBuild(&["chaos", "matrix", "--out", "target/chaos-matrix"]),
@@ -192,6 +200,17 @@ const SLOW_TESTS_ARGS: &[&str] = &[
     "only",
     "-E",
     "test(/^(backups|dependencies|fitness|full_disk|identity|sim::backup_tests|sim::kube::scenario_tests)::/)",
+];
+/// The test reports itself as skipped unless `KONTIKI_KUBE_APISERVER` names a kube-apiserver.
+const PARITY_ARGS: &[&str] = &[
+    "test",
+    "--locked",
+    "--workspace",
+    "--test",
+    "it",
+    "upstream_parity",
+    "--",
+    "--ignored",
 ];
 const MEMORY_TESTS_ARGS: &[&str] = &[
     "test",
@@ -241,7 +260,14 @@ const FAULT_FAMILIES_ARGS: &[&str] = &["chaos", "real", "--plan", "families", "-
 /// Runs a cluster installed as operators install it, while its certificates expire.
 const CERT_EXPIRY_ARGS: &[&str] = &["chaos", "real", "--plan", "years"];
 
+const HOST_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/host/run");
+
 fn main() -> ExitCode {
+    if std::env::args().nth(1).is_some_and(|arg| arg == "host") {
+        let error = host().args(std::env::args_os().skip(2)).exec();
+        eprintln!("verify: cannot run {HOST_SCRIPT}: {error}");
+        return ExitCode::FAILURE;
+    }
     match verify() {
         Ok(code) => code,
         Err(error) => {
@@ -312,6 +338,12 @@ fn cargo(args: &[&str]) -> Command {
             command.env_remove(name);
         }
     }
+    command
+}
+
+fn host() -> Command {
+    let mut command = Command::new(HOST_SCRIPT);
+    command.env("CARGO_TARGET_DIR", target_dir());
     command
 }
 
