@@ -56,7 +56,7 @@ impl From<IpNet> for Cidr {
 
 /// Parses an address in an API object. Like Kubernetes, it reads octets with leading zeros as
 /// decimal, and an IPv4-mapped address as IPv4.
-pub(crate) fn parse_legacy_address(text: &str) -> Option<IpAddr> {
+pub fn parse_legacy_address(text: &str) -> Option<IpAddr> {
     if let Ok(address) = text.parse::<IpAddr>() {
         return Some(address.to_canonical());
     }

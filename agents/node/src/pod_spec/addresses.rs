@@ -1,8 +1,7 @@
 //! The IP addresses of a pod.
 
-use std::net::IpAddr;
-
 use k8s_openapi::api::core::v1::Pod;
+use kontiki_control::proxy::cidr::parse_legacy_address;
 
 use super::accessors::spec;
 
@@ -17,17 +16,9 @@ pub fn pod_ips(pod: &Pod, sandbox_ips: &[String], host_ips: &[String]) -> Vec<St
     [prefers_ipv6, !prefers_ipv6]
         .into_iter()
         .filter_map(|family| sandbox_ips.iter().find(|ip| is_ipv6(ip) == family))
-        .map(|ip| canonical(ip).unwrap_or_else(|| ip.clone()))
+        // Some network plugins write leading zeros, which the API refuses.
+        .map(|ip| parse_legacy_address(ip).map_or_else(|| ip.clone(), |ip| ip.to_string()))
         .collect()
-}
-
-/// Some network plugins write leading zeros, which the API refuses.
-fn canonical(ip: &str) -> Option<String> {
-    if let Ok(address) = ip.parse::<IpAddr>() {
-        return Some(address.to_string());
-    }
-    let octets: Option<Vec<u8>> = ip.split('.').map(|octet| octet.parse().ok()).collect();
-    Some(IpAddr::from(<[u8; 4]>::try_from(octets?).ok()?).to_string())
 }
 
 #[cfg(test)]
