@@ -8,7 +8,7 @@ use rustls::client::{ResolvesClientCert, WantsClientCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ConfigBuilder, SignatureScheme};
 
-use super::insecure_tls::NoCertVerifier;
+use super::insecure_tls::no_cert_verifier;
 use crate::error::StartError;
 use crate::util::tls::{crypto_provider, parse_chain, parse_key, tls_error};
 
@@ -90,7 +90,7 @@ pub(super) async fn server_verifier(
     skip_verify: bool,
 ) -> Result<Arc<dyn ServerCertVerifier>, StartError> {
     if skip_verify {
-        return Ok(Arc::new(NoCertVerifier(crypto_provider())));
+        return Ok(no_cert_verifier(&crypto_provider()));
     }
     let mut ca = ca_pem.to_vec();
     for path in SYSTEM_ROOTS {
@@ -123,7 +123,7 @@ pub(crate) async fn external_connector(
 pub(crate) fn insecure_node_connector(
     client_cert: &Arc<ReloadableClientCert>,
 ) -> Result<tokio_rustls::TlsConnector, StartError> {
-    let mut config = client_config_builder(Arc::new(NoCertVerifier(crypto_provider())))?
+    let mut config = client_config_builder(no_cert_verifier(&crypto_provider()))?
         .with_client_cert_resolver(client_cert.clone());
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(tokio_rustls::TlsConnector::from(Arc::new(config)))
