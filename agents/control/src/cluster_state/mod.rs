@@ -8,6 +8,7 @@ mod delta;
 mod device_taints;
 mod graph;
 mod heartbeats;
+pub(crate) mod job_pods;
 mod pods;
 mod schedule_changes;
 mod service_index;
@@ -23,6 +24,7 @@ pub use custom_scales::{
 pub use delta::{Delta, OldNew};
 pub use device_taints::{ClaimEviction, DeviceTaintIndex};
 pub use graph::{GraphEntry, ObjectId, OwnerGraph};
+pub use job_pods::DeletedJobPods;
 use k8s_openapi::Metadata;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
@@ -242,6 +244,7 @@ macro_rules! cluster_state {
             /// Failover leases that the servers have revoked.
             pub revocations: Revocations,
             pub schedule_changes: ScheduleChanges,
+            pub deleted_job_pods: DeletedJobPods,
             /// Nodes that do not exist but have pods bound to them, with the time when that was
             /// first observed.
             missing_nodes: BTreeMap<String, WallMs>,
@@ -280,6 +283,7 @@ macro_rules! cluster_state {
                     self.volume_index.observe(delta);
                     self.service_index.observe(delta);
                     self.schedule_changes.observe(delta, self.last_tick);
+                    self.deleted_job_pods.observe(delta, &self.jobs);
                 }
                 self.pack_where_needed();
                 self.update_device_taints(&mut applied.deltas);

@@ -603,3 +603,21 @@ fn index_that_was_recorded_as_failed_does_not_also_complete() {
         (&Value::Null, &json!("0"))
     );
 }
+
+#[test]
+fn deleted_pods_count_towards_the_backoff() {
+    let mut c = Cluster::new(1);
+    c.apply(job(json!({})));
+    run_controllers(&mut c);
+    for backoff_ms in [10_000, 20_000, 40_000] {
+        let key = ObjectKey::new("d", &active_pods(&c)[0]);
+        c.delete(Kind::Pod, &key, Some(0), None);
+        run_controllers(&mut c);
+        c.now.0 += backoff_ms - 1_000;
+        run_controllers(&mut c);
+        assert_eq!(c.pods().count(), 0, "before {backoff_ms} ms");
+        c.now.0 += 1_000;
+        run_controllers(&mut c);
+        assert_eq!(active_pods(&c).len(), 1, "after {backoff_ms} ms");
+    }
+}

@@ -1,12 +1,13 @@
 //! Exponential backoff for replacing a Job's failed pods: 10 seconds, doubled with each consecutive
 //! failure, up to 10 minutes.
 //!
-//! The backoff is calculated from the failed pods, which are not deleted, so it survives a
-//! controller restart.
+//! The backoff is calculated from the pods, so it survives a controller restart, except for the
+//! part that deleted pods have added.
 
 use kontiki_base::env::WallMs;
 
-use super::context::{JobContext, pod_finish_time};
+use super::context::JobContext;
+use crate::controllers::input::Input;
 use crate::meta;
 
 const INITIAL_BACKOFF_MS: i64 = 10_000;
@@ -25,23 +26,18 @@ pub(super) fn remaining_ms(failures: usize, last_failure_ms: i64, now: WallMs) -
 }
 
 /// Returns the remaining backoff of the whole Job, counting the failures since the last success.
-pub(super) fn remaining_ms_for_job(ctx: &JobContext<'_>, now: WallMs) -> u64 {
-    let last_success = ctx
-        .pods
-        .iter()
-        .filter(|pod| meta::phase(pod) == "Succeeded")
-        .map(|pod| pod_finish_time(pod))
-        .max();
-    let failed = ctx.pods.iter().filter(|pod| ctx.is_relevant_failure(pod));
-    let failure_times: Vec<i64> = failed
-        .map(|pod| pod_finish_time(pod))
-        .filter(|time| last_success.is_none_or(|last_success| *time > last_success))
-        .collect();
-    remaining_ms(
-        failure_times.len(),
-        failure_times.iter().copied().max().unwrap_or(0),
-        now,
-    )
+pub(super) fn remaining_ms_for_job(ctx: &JobContext<'_>, input: &Input<'_>) -> u64 {
+    let mut times = input.state.deleted_job_pods.of(ctx.job);
+    for pod in &ctx.pods {
+        if meta::phase(pod) == "Succeeded" || ctx.is_relevant_failure(pod) {
+            times.add(pod);
+        }
+    }
+    times
+        .failures
+        .retain(|time| Some(*time) > times.last_success);
+    let last_failure_ms = times.failures.first().copied().unwrap_or(0);
+    remaining_ms(times.failures.len(), last_failure_ms, input.now)
 }
 
 #[cfg(test)]

@@ -3,13 +3,11 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::Pod;
 
-use crate::controllers::finalizers;
+pub(super) use crate::cluster_state::job_pods::{TRACKING_FINALIZER, is_tracked, pod_finish_time};
 use crate::meta;
 
-/// The finalizer of a pod that its Job has not counted yet.
-pub(super) const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 /// The value of `spec.managedBy` that selects this controller.
 const JOB_CONTROLLER_NAME: &str = "kubernetes.io/job-controller";
 /// The key of the label and annotation that hold a pod's completion index.
@@ -125,11 +123,6 @@ impl<'a> JobContext<'a> {
     }
 }
 
-/// Returns whether the pod still has the tracking finalizer.
-pub(super) fn is_tracked(pod: &Pod) -> bool {
-    finalizers::contains(&pod.metadata, TRACKING_FINALIZER)
-}
-
 /// Returns whether `spec.managedBy` assigns the Job to another controller.
 pub(super) fn is_managed_externally(job: &Job) -> bool {
     job.spec
@@ -159,83 +152,4 @@ pub(crate) fn finished_at(job: &Job) -> Option<i64> {
 /// Returns whether the Job has a `Complete` or `Failed` condition.
 pub(crate) fn is_finished(job: &Job) -> bool {
     finished_at(job).is_some()
-}
-
-/// Returns when a pod finished, in milliseconds since the epoch. The sources, in order of
-/// preference, are its container statuses, its `Ready` condition, its deletion time and its
-/// creation time.
-pub(super) fn pod_finish_time(pod: &Pod) -> i64 {
-    let containers_finished = || {
-        let status = pod.status.as_ref()?;
-        let init_containers = pod
-            .spec
-            .iter()
-            .flat_map(|s| s.init_containers.iter().flatten());
-        let sidecars: Vec<&str> = init_containers
-            .filter(|c| c.restart_policy.as_deref() == Some("Always"))
-            .map(|c| c.name.as_str())
-            .collect();
-        let sidecar_statuses = status
-            .init_container_statuses
-            .iter()
-            .flatten()
-            .filter(|c| sidecars.contains(&c.name.as_str()));
-        let finish_time = |c: &ContainerStatus| {
-            c.state
-                .as_ref()?
-                .terminated
-                .as_ref()?
-                .finished_at
-                .as_ref()
-                .map(meta::millis)
-        };
-        let finish_times: Option<Vec<i64>> = status
-            .container_statuses
-            .iter()
-            .flatten()
-            .chain(sidecar_statuses)
-            .map(finish_time)
-            .collect();
-        finish_times?.into_iter().max()
-    };
-    let became_unready = || {
-        meta::pod_condition(pod, "Ready")
-            .filter(|c| c.status == "False")?
-            .last_transition_time
-            .as_ref()
-            .map(meta::millis)
-    };
-    let deletion_requested = || {
-        let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
-        pod.metadata.deletion_timestamp.as_ref().map(|time| {
-            meta::millis(time)
-                .saturating_sub(grace.saturating_mul(1000))
-                .max(0)
-        })
-    };
-    let created = || pod.metadata.creation_timestamp.as_ref().map(meta::millis);
-    containers_finished()
-        .or_else(became_unready)
-        .or_else(deletion_requested)
-        .or_else(created)
-        .unwrap_or(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn pod_finish_time_handles_maximum_grace_period() {
-        let metadata = json!({
-            "deletionTimestamp": "9999-12-31T23:59:59Z",
-            "deletionGracePeriodSeconds": i64::MAX,
-        });
-        assert_eq!(
-            pod_finish_time(&crate::decode::from_value(&json!({ "metadata": metadata })).unwrap()),
-            0
-        );
-    }
 }

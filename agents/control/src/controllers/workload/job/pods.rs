@@ -182,7 +182,7 @@ fn create_pods(
     let mut names = PodNameGenerator::new(&ctx.job.metadata, input.state);
     let job_name = meta::name(&ctx.job.metadata);
     if !ctx.is_indexed() {
-        let backoff_ms = backoff::remaining_ms_for_job(ctx, input.now);
+        let backoff_ms = backoff::remaining_ms_for_job(ctx, input);
         if backoff_ms > 0 {
             return plan.requeue_after(Duration::from_millis(backoff_ms));
         }
@@ -206,7 +206,7 @@ fn create_pods(
         .filter_map(|pod| ctx.completion_index(pod))
         .for_each(|index| unavailable_indexes.insert(index));
     if !ctx.has_backoff_limit_per_index() {
-        let backoff_ms = backoff::remaining_ms_for_job(ctx, input.now);
+        let backoff_ms = backoff::remaining_ms_for_job(ctx, input);
         if backoff_ms > 0 {
             return plan.requeue_after(Duration::from_millis(backoff_ms));
         }
