@@ -37,24 +37,16 @@ macro_rules! gaps {
 }
 
 gaps! {
-    // Devices
-    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "allowMultipleAllocations"] "true" =>
-        "allowMultipleAllocations: a device is allocated to only one claim at a time";
-    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "bindingConditions"] "" =>
-        "devices with binding conditions are not allocated";
     // Networking
     "" "Service" ["metadata" "annotations" "service.kubernetes.io/topology-*"] "" =>
         "topology annotations have no effect on routing; set spec.trafficDistribution instead";
     // Storage
-    "storage.k8s.io" "CSIDriver" ["spec" "nodeAllocatableUpdatePeriodSeconds"] "" =>
-        "spec.nodeAllocatableUpdatePeriodSeconds: the node agent reads a driver's volume limit \
-        only when the driver registers";
     "" "PodSpec" ["securityContext" "seLinuxChangePolicy"] "MountOption" =>
         "seLinuxChangePolicy: the node agent does not mount volumes with an SELinux context \
         option; the container runtime relabels their files";
     "storage.k8s.io" "CSIDriver" ["spec" "seLinuxMount"] "true" =>
         "spec.seLinuxMount: the node agent does not mount volumes with an SELinux context option; \
         the container runtime relabels their files";
-    "storage.k8s.io" "VolumeAttributesClass" [] "" => "a VolumeAttributesClass takes effect only \
-        through a CSI driver's own sidecars, and it can be deleted while volumes use it";
+    "storage.k8s.io" "VolumeAttributesClass" ["parameters"] "" =>
+        "a VolumeAttributesClass takes effect only through a CSI driver's own sidecars";
 }
