@@ -67,8 +67,10 @@ exec nsenter --net="$2" unshare --mount --propagation private --uts setsid sh -c
 
 /// Executes a command in the node's cgroup and namespaces, keeping the PID. `$1` is `cgroup.procs`,
 /// `$2` is the holder's PID file, and the rest is the command.
-const ENTER_SCRIPT: &str =
-    r#"echo $$ > "$1" && pid=$(cat "$2") && shift 2 && exec nsenter -t "$pid" -m -n -u -- "$@""#;
+///
+/// containerd writes temporary files to `XDG_RUNTIME_DIR`, which the node's own `/run` lacks.
+const ENTER_SCRIPT: &str = r#"unset XDG_RUNTIME_DIR
+echo $$ > "$1" && pid=$(cat "$2") && shift 2 && exec nsenter -t "$pid" -m -n -u -- "$@""#;
 
 fn holder_pid_file(node: &NodePlan) -> PathBuf {
     node.runtime_dir().join("holder.pid")

@@ -126,6 +126,23 @@ fn nodes_reach_host_and_are_removed_completely() {
     });
 }
 
+#[test]
+fn node_does_not_inherit_the_runtime_directory_of_a_login() {
+    with_testbed(1, |testbed| {
+        testbed.up().unwrap();
+        let args = testbed.node(0).enter(vec!["env".to_owned()]);
+        let mut command = Command::new(&args[0]);
+        command
+            .args(&args[1..])
+            .env("XDG_RUNTIME_DIR", "/run/user/0");
+        assert!(
+            !exec::output(&mut command)
+                .unwrap()
+                .contains("XDG_RUNTIME_DIR")
+        );
+    });
+}
+
 /// An external network with two addresses: the host at 192.0.2.1, and a peer at 192.0.2.2.
 struct ExternalNetwork(String);
 
