@@ -37,7 +37,7 @@ impl AdmissionChain {
         let deny = |path: &str, permission: String| {
             let mut errors = Errors::default();
             let user = &user.name;
-            let detail = format!("the change is forbidden: user {user:?} needs {permission}");
+            let detail = format!("the change is forbidden: User {user:?} cannot {permission}");
             errors.forbidden(&Path::new(path), detail);
             Err(Status::invalid(resource_type, name, &errors))
         };
@@ -46,7 +46,8 @@ impl AdmissionChain {
             .iter()
             .any(|field| !semantic_eq(&new[field], &old[field]));
         if changes_binding && !self.authorizer.allows(user, verb, binding).await {
-            let permission = format!("{verb:?} on resourceclaims/binding in all namespaces");
+            let permission =
+                format!("{verb} resource \"resourceclaims/binding\" at the cluster scope");
             return deny("status.allocation", permission);
         }
         if new["allocation"].is_null() {
@@ -61,7 +62,8 @@ impl AdmissionChain {
                 || self.authorizer.allows(user, &anywhere, devices).await;
             if !is_allowed {
                 let verb = if is_local { local } else { anywhere };
-                let permission = format!("{verb:?} on resourceclaims/driver named {driver:?}");
+                let permission =
+                    format!("{verb} resource \"resourceclaims/driver\" named {driver:?}");
                 return deny("status.devices", permission);
             }
         }

@@ -59,7 +59,7 @@ async fn allocating_needs_the_binding_permission() {
     let server = start().await;
     let patch = async |body| server.send_as(USER, Method::PATCH, STATUS, body).await;
     grant(&server, "update", "binding", &[]).await;
-    assert_rejected(patch(allocation()).await, 422, "is forbidden");
+    assert_rejected(patch(allocation()).await, 422, "cannot patch resource");
     grant(&server, "patch", "binding", &[]).await;
     assert_eq!(patch(allocation()).await.0, 200);
 
