@@ -420,7 +420,11 @@ impl Scheduler<'_> {
                 })
                 .await
         });
-        let preemption = self.plan_preemption(&pod, work, namespaces).await;
+        let preemption = if diagnosis.is_selector_error {
+            Plan::empty()
+        } else {
+            self.plan_preemption(&pod, work, namespaces).await
+        };
         self.execute(pod, Purpose::Preempt(diagnosis), preemption)
             .await;
     }

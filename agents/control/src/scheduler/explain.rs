@@ -38,6 +38,11 @@ pub struct Explanation {
 pub fn explain(pod: &Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Explanation {
     with_nominated_pods(pod, &mut snapshot.clone(), |snapshot| {
         let prepared = PreparedPod::new(pod, snapshot, namespaces);
+        // This comes first, because `failures` also runs selectors where the scheduler does not.
+        let selector_error = snapshot
+            .nodes()
+            .filter(|(_, info, _)| !prepared.fits(info, snapshot))
+            .find_map(|_| prepared.selector_error());
         let mut ranked = Vec::new();
         for (name, info, node) in snapshot.nodes() {
             let failures: Vec<FilterFailure> = prepared.failures(info, node, snapshot).collect();
@@ -64,7 +69,10 @@ pub fn explain(pod: &Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> 
             .filter(|remedy| !remedy.changes.is_empty());
         Explanation {
             nodes,
-            prefilter_error: prepared.prefilter_error().map(str::to_owned),
+            prefilter_error: prepared
+                .prefilter_error()
+                .or(selector_error)
+                .map(str::to_owned),
             smallest_change,
         }
     })

@@ -196,6 +196,12 @@ impl<'a> PreparedPod<'a> {
             .or(self.devices.prefilter_error.as_deref())
     }
 
+    /// Returns the error of a device selector on any node that was checked so far. It rules out the
+    /// other nodes too, so that the mistake in the claim is noticed.
+    pub(super) fn selector_error(&self) -> Option<&str> {
+        self.devices.selector_error.get().map(String::as_str)
+    }
+
     /// Returns the filter that produced [`Self::prefilter_error`].
     pub(super) fn prefilter_error_source(&self) -> Filter {
         if self.volumes.prefilter_error.is_some() {

@@ -87,6 +87,8 @@ pub enum Decision {
 pub struct Unschedulable {
     /// A reason that rules out every node, regardless of the nodes' state.
     pub prefilter_error: Option<String>,
+    /// Whether that reason is a device selector that fails. Preemption would not help then.
+    pub is_selector_error: bool,
     /// The number of nodes in the cluster.
     pub nodes: usize,
     /// The number of nodes rejected for each reason.
@@ -187,14 +189,7 @@ fn find_node(
 ) -> (Decision, usize) {
     let pod = prepared.pod;
     if let Some(error) = prepared.prefilter_error() {
-        let filters = [prepared.prefilter_error_source()].into();
-        let error = Unschedulable {
-            prefilter_error: Some(error.to_owned()),
-            filters,
-            nodes: snapshot.node_count(),
-            ..Unschedulable::default()
-        };
-        return (Decision::Unschedulable(error), 0);
+        return (reject_all_nodes(error, prepared, snapshot), 0);
     }
     let fits = |info: &&NodeInfo| {
         prepared.fits(info, snapshot) && without_nominated.is_none_or(|p| p.fits(info, snapshot))
@@ -219,6 +214,9 @@ fn find_node(
             .take(num_feasible_nodes_to_find(snapshot.node_count()))
             .collect()
     };
+    if let Some(error) = prepared.selector_error() {
+        return (reject_all_nodes(error, prepared, snapshot), evaluated);
+    }
     if !refusals.is_empty() {
         // Keep the nodes that were never refused, or else the one that was refused longest ago.
         let last_refusal = |info: &&NodeInfo| refusals.get(&*info.name).copied();
@@ -243,6 +241,16 @@ fn find_node(
         None => Decision::Unschedulable(collect_failures(prepared, without_nominated, snapshot)),
     };
     (decision, evaluated)
+}
+
+fn reject_all_nodes(error: &str, prepared: &PreparedPod<'_>, snapshot: &Snapshot) -> Decision {
+    Decision::Unschedulable(Unschedulable {
+        prefilter_error: Some(error.to_owned()),
+        is_selector_error: prepared.selector_error().is_some(),
+        filters: [prepared.prefilter_error_source()].into(),
+        nodes: snapshot.node_count(),
+        ..Unschedulable::default()
+    })
 }
 
 /// Collects the failure of every node. Details are taken from the first nodes by name, so that the

@@ -522,6 +522,23 @@ fn selector_may_fail_for_devices_that_the_search_does_not_reach() {
 }
 
 #[test]
+fn selector_that_fails_on_one_node_keeps_the_pod_off_the_others() {
+    let mut c = cluster_with_devices();
+    let slice = json!({"nodeName": "n2", "pool": {"name": "q"}, "devices": [{"name": "c0"}]});
+    apply_slice(&mut c, "t", &slice);
+    let devices = json!({"requests": [exact_request("r", "!c", json!({}))]});
+    let outcome = allocate(&mut c, "p", devices);
+    assert!(
+        outcome.contains("CEL runtime error on node n2"),
+        "{outcome}"
+    );
+
+    let (pod, snapshot) = pod_and_snapshot(&c, "p");
+    let explanation = kontiki_control::scheduler::explain(&pod, &snapshot, &BTreeMap::new());
+    assert!(outcome.contains(&explanation.prefilter_error.unwrap()));
+}
+
+#[test]
 fn each_class_keeps_the_order_of_its_configurations() {
     let mut c = cluster_with_devices();
     let config = |of| json!({"opaque": {"driver": "x.io", "parameters": {"of": of}}});

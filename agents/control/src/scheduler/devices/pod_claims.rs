@@ -2,7 +2,7 @@
 //! binding the pod.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::api::core::v1::{Node, Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::extended_claim::{ExtendedClaim, ExtendedResources};
 use super::inventory::DeviceInventory;
-use super::requests::{NodeRequest, claim_requests, request_alternatives};
+use super::requests::{NodeRequest, RequestError, claim_requests, request_alternatives};
 use super::search::{AllocationError, find_devices};
 use super::{allocation, binding};
 use crate::controllers::device::resource_claim::{self, MAX_CONSUMERS};
@@ -29,6 +29,8 @@ const MAX_ALTERNATIVES: i64 = 8;
 pub struct PodClaims {
     /// A reason that rules out every node, regardless of the nodes' state.
     pub prefilter_error: Option<String>,
+    /// The first selector that [`Self::failure`] could not evaluate.
+    pub(in crate::scheduler) selector_error: OnceLock<String>,
     claims: Vec<Arc<ResourceClaim>>,
     extended: ExtendedResources,
 }
@@ -108,6 +110,7 @@ impl PodClaims {
         claims.dedup_by(|a, b| Arc::ptr_eq(a, b));
         Self {
             prefilter_error,
+            selector_error: OnceLock::new(),
             claims,
             extended,
         }
@@ -153,15 +156,22 @@ impl PodClaims {
             }
         };
         let claims = self.with_extended(extended.as_ref());
-        match claims
+        if let Some(detail) = claims
             .iter()
             .find_map(|claim| unusable_allocation(claim, pod, node, inventory))
         {
-            Some(detail) => Some(("resourceclaim not available on the node", detail)),
-            None => allocate(&claims, node, inventory)
-                .err()
-                .map(|error| ("cannot allocate all claims", error.to_string())),
+            return Some(("resourceclaim not available on the node", detail));
         }
+        let error = allocate(&claims, node, inventory).err()?;
+        if matches!(
+            error,
+            AllocationError::Request(RequestError::Selector { .. })
+        ) {
+            let node = meta::name(&node.metadata);
+            self.selector_error
+                .get_or_init(|| format!("CEL runtime error on node {node}: {error}"));
+        }
+        Some(("cannot allocate all claims", error.to_string()))
     }
 
     /// Returns whether an allocated device has yet to meet its binding conditions.
