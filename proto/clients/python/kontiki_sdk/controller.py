@@ -4,13 +4,14 @@ import collections
 import contextlib
 import heapq
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable
 
 from google.protobuf.message import Message
 
-from .informer import Informer, InformerClosed, Key
+from .informer import SIGNAL_CHECK_INTERVAL, Informer, InformerClosed, Key
 from .watch import Watch
 
 log = logging.getLogger(__package__)
@@ -53,9 +54,9 @@ class WorkQueue:
     def __next__(self) -> Key:
         with self._changed:
             while not self._closed:
-                delay = self._heap[0][0] - time.monotonic() if self._heap else None
-                if delay is None or delay > 0:
-                    self._changed.wait(delay)
+                delay = self._heap[0][0] - time.monotonic() if self._heap else math.inf
+                if delay > 0:
+                    self._changed.wait(min(delay, SIGNAL_CHECK_INTERVAL))
                     continue
                 due, key = heapq.heappop(self._heap)
                 if self._due.get(key) == due:
@@ -108,7 +109,7 @@ class Controller:
             self.stop()
 
     def stop(self):
-        """Ends the watches, and makes `run` return. Any thread can call this."""
+        """Ends the watches, and makes `run` return. Any thread or signal handler can call this."""
         self.queue.close()
         for informer in self._informers:
             informer.close()

@@ -1,12 +1,18 @@
 """A cache of objects that a watch keeps up to date."""
 
+import math
 import threading
+import time
 from collections.abc import Callable
 from typing import NamedTuple
 
 from google.protobuf.message import Message
 
 from .watch import EventType, Watch
+
+# Python runs a signal handler only when the main thread wakes up. A signal does not wake it if it
+# arrives just before a wait, or at another thread, so no wait lasts longer than this many seconds.
+SIGNAL_CHECK_INTERVAL = 0.2
 
 
 class Key(NamedTuple):
@@ -49,8 +55,12 @@ class Informer:
 
     def wait_until_synced(self, timeout: float | None = None):
         """Waits for the existing objects. Like `get` and `list`, it raises the watch's error."""
-        if not self._synced_or_stopped.wait(timeout):
-            raise TimeoutError(f"the informer has not received all objects within {timeout} s")
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        while not self._synced_or_stopped.is_set():
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                raise TimeoutError(f"the informer has not received all objects within {timeout} s")
+            self._synced_or_stopped.wait(min(remaining, SIGNAL_CHECK_INTERVAL))
         if self._error:
             raise self._error
 

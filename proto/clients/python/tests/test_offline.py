@@ -3,7 +3,12 @@
 import csv
 import json
 import os
+import signal
+import sys
 import tempfile
+import threading
+import time
+import traceback
 import unittest
 from pathlib import Path
 from unittest import mock
@@ -113,3 +118,44 @@ class ControllerTest(unittest.TestCase):
         with self.assertLogs("kontiki_sdk", "ERROR"):
             controller.run(lambda key: steps.pop()())
         self.assertEqual(steps, [])
+
+
+class SignalTest(unittest.TestCase):
+    """A signal that another thread receives does not interrupt a wait of the main thread."""
+
+    def setUp(self):
+        self.addCleanup(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+        self.controller = Controller()
+        self.returned = threading.Event()
+        self.has_hung = False
+
+    def signal_while_waiting(self):
+        main = threading.main_thread().ident
+        while not self.is_waiting_in_run(sys._current_frames()[main]):
+            time.sleep(0.01)
+        signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+        if not self.returned.wait(20):
+            self.has_hung = True
+            self.controller.stop()
+
+    @staticmethod
+    def is_waiting_in_run(frame):
+        stack = [caller.f_code for caller, _ in traceback.walk_stack(frame)]
+        return stack[0].co_name == "wait" and Controller.run.__code__ in stack
+
+    def assert_stops(self):
+        signal.signal(signal.SIGTERM, lambda *_: self.controller.stop())
+        threading.Thread(target=self.signal_while_waiting).start()
+        self.controller.run(lambda key: None)
+        self.returned.set()
+        self.assertFalse(self.has_hung)
+
+    def test_idle_controller_handles_a_signal(self):
+        self.assert_stops()
+
+    def test_controller_handles_a_signal_before_its_caches_are_complete(self):
+        closed = threading.Event()
+        watch = mock.MagicMock(revision=0, close=closed.set)
+        watch.__iter__.return_value = iter(closed.wait, True)
+        self.controller.watch(watch)
+        self.assert_stops()
