@@ -19,6 +19,8 @@ log = logging.getLogger(__package__)
 SERVER_NAME = "kubernetes"
 # Servers keep an idempotency key for this many seconds, so a later retry would not be safe.
 MAX_TIMEOUT = 600
+# The seconds that a channel has to cancel its calls.
+CLOSE_TIMEOUT = 2
 # The options that docs/grpc.md explains.
 OPTIONS = [
     ("grpc.keepalive_time_ms", 500),
@@ -62,6 +64,18 @@ def _target(servers):
     return "ipv6:" + ",".join(f"[{ip}]:{port}" for ip, port in mapped)
 
 
+def _close_channel(channel):
+    """grpcio waits forever for a call whose start was interrupted, such as by Ctrl-C."""
+    closer = threading.Thread(target=channel.close, name="kontiki-close", daemon=True)
+    try:
+        closer.start()
+    except RuntimeError:
+        # Python starts no threads while it exits.
+        channel.close()
+    else:
+        closer.join(CLOSE_TIMEOUT)
+
+
 class Connection:
     """Thread-safe. The channel is replaced whenever the credentials change."""
 
@@ -79,7 +93,7 @@ class Connection:
         with self._lock:
             self._close_error = self._close_error or error
             self.closed.set()
-            self._channel.close()
+            _close_channel(self._channel)
 
     def raise_close_error(self):
         if self._close_error:
@@ -169,7 +183,7 @@ class Connection:
         if credentials != self._credentials:
             channel = self._dial(credentials, SERVICE_CONFIG)
             # This cancels the calls and watches in flight, which then continue on the new channel.
-            self._channel.close()
+            _close_channel(self._channel)
             self._channel = channel
         self._credentials = credentials
 

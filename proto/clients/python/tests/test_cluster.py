@@ -2,6 +2,8 @@
 
 import os
 import queue
+import subprocess
+import sys
 import unittest
 from pathlib import Path
 
@@ -178,3 +180,18 @@ class ClusterTest(unittest.TestCase):
         error = self.assert_fails(self.connect("misnamed", timeout=3).api, "v1", "pods")
         self.assertEqual(error.code, grpc.StatusCode.DEADLINE_EXCEEDED)
         self.assertRegex(error.message, "wrong.example|(?i:verification)")
+
+
+class InterruptTest(unittest.TestCase):
+    def test_program_exits_after_ctrl_c_at_the_start_of_a_call(self):
+        # grpcio has registered the call by then, but has no thread that would complete it.
+        program = """
+from unittest import mock
+from kontiki_sdk import Client
+
+with Client.from_kubeconfig() as client:
+    with mock.patch("threading.Thread.start", side_effect=KeyboardInterrupt):
+        client.api("v1", "pods")
+"""
+        done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=90)
+        self.assertIn(b"KeyboardInterrupt", done.stderr)
