@@ -71,6 +71,7 @@ class Controller:
     def __init__(self):
         self.queue = WorkQueue()
         self._informers = []
+        self._reconciling_thread = None
 
     def watch(
         self, watch: Watch, keys: Callable[[Message], Iterable[Key]] = lambda obj: [Key.of(obj)]
@@ -94,6 +95,7 @@ class Controller:
         backoff = collections.defaultdict(lambda: MIN_BACKOFF)
         try:
             self._wait_for_informers()
+            self._reconciling_thread = threading.current_thread()
             for key in self.queue:
                 try:
                     delay = reconcile(key)
@@ -104,13 +106,20 @@ class Controller:
                     log.exception("cannot reconcile %s; retrying in %.2f s", key, delay)
                 if delay is not None:
                     self.queue.add(key, delay)
-            self._wait_for_informers()
         finally:
-            self.stop()
+            self.queue.close()
+            self._close_informers()
+        self._wait_for_informers()
 
     def stop(self):
         """Ends the watches, and makes `run` return. Any thread or signal handler can call this."""
         self.queue.close()
+        # A signal handler can interrupt a reconcile that holds a lock of grpcio. Canceling a watch
+        # would then deadlock, so `run` does it after the reconcile.
+        if threading.current_thread() is not self._reconciling_thread:
+            self._close_informers()
+
+    def _close_informers(self):
         for informer in self._informers:
             informer.close()
 

@@ -1,6 +1,7 @@
 """Tests that need no cluster: `python3 -m unittest tests/test_offline.py`."""
 
 import csv
+import itertools
 import json
 import os
 import signal
@@ -14,6 +15,7 @@ from pathlib import Path
 from unittest import mock
 
 from kontiki_sdk import Config, ConfigError, Controller, Key, WorkQueue, manifest, parse_manifests
+from kontiki_sdk.watch import Event, EventType
 
 REPOSITORY = Path(__file__).resolve().parents[4]
 
@@ -121,15 +123,15 @@ class ControllerTest(unittest.TestCase):
 
 
 class SignalTest(unittest.TestCase):
-    """A signal that another thread receives does not interrupt a wait of the main thread."""
-
     def setUp(self):
         self.addCleanup(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
         self.controller = Controller()
+        signal.signal(signal.SIGTERM, lambda *_: self.controller.stop())
         self.returned = threading.Event()
         self.has_hung = False
 
     def signal_while_waiting(self):
+        """A signal that another thread receives does not interrupt a wait of the main thread."""
         main = threading.main_thread().ident
         while not self.is_waiting_in_run(sys._current_frames()[main]):
             time.sleep(0.01)
@@ -144,7 +146,6 @@ class SignalTest(unittest.TestCase):
         return stack[0].co_name == "wait" and Controller.run.__code__ in stack
 
     def assert_stops(self):
-        signal.signal(signal.SIGTERM, lambda *_: self.controller.stop())
         threading.Thread(target=self.signal_while_waiting).start()
         self.controller.run(lambda key: None)
         self.returned.set()
@@ -159,3 +160,19 @@ class SignalTest(unittest.TestCase):
         watch.__iter__.return_value = iter(closed.wait, True)
         self.controller.watch(watch)
         self.assert_stops()
+
+    def test_handler_that_interrupts_a_reconcile_cancels_no_watch(self):
+        closed = threading.Event()
+        watch = mock.MagicMock(revision=0, close=closed.set)
+        listing = [Event(EventType.RESET), Event(EventType.SYNCED)]
+        watch.__iter__.return_value = itertools.chain(listing, iter(closed.wait, True))
+        self.controller.watch(watch)
+        self.controller.queue.add(Key("", "a"))
+        closed_by_handler = []
+
+        def reconcile(key):
+            signal.raise_signal(signal.SIGTERM)
+            closed_by_handler.append(closed.is_set())
+
+        self.controller.run(reconcile)
+        self.assertEqual((closed_by_handler, closed.is_set()), ([False], True))
