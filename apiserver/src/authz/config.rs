@@ -4,6 +4,7 @@
 //! The file is reloaded when it changes. If it is invalid, the previous authorizers stay in use.
 
 use std::collections::BTreeSet;
+use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -11,6 +12,9 @@ use std::time::Duration;
 use kontiki_base::env::Env;
 use kontiki_base::problem::Problem;
 use kontiki_registry::dynamic_admission::expression::MatchConditions;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
@@ -163,6 +167,12 @@ impl WebhookEntry {
             ),
         };
         let ConnectionInfo::KubeConfigFile(path) = self.connection_info;
+        if path.is_relative() {
+            return Err(ConfigError::within(
+                "kubeConfigFile",
+                "must be an absolute path",
+            ));
+        }
         let loading = tokio::task::spawn_blocking(move || load(&path));
         let remote = tokio::time::timeout(MAX_TIMEOUT, loading)
             .await
@@ -224,7 +234,8 @@ impl Mode {
     }
 }
 
-const WEBHOOK_MISMATCH: &str = "the authorizer Webhook and its configuration require each other";
+const WEBHOOK_MISMATCH: &str = "the authorizer Webhook and its configuration \
+    (`webhook`, or --authorization-webhook-config-file) require each other";
 
 fn to_chain(modes: Vec<Mode>) -> Result<Arc<[Mode]>, ConfigError> {
     if !modes
@@ -269,8 +280,14 @@ async fn from_text(text: &str, load: &KubeconfigLoader) -> Result<Arc<[Mode]>, C
     } in authorizers
     {
         let within = |error| ConfigError::Invalid(format!("authorizer {name:?}: {error}"));
-        if name.is_empty() || !names.insert(name.clone()) {
-            return Err(within(ConfigError::invalid("needs a name of its own")));
+        // The name is the value of a metric's label.
+        let is_plain = name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+        if name.is_empty() || !is_plain || !names.insert(name.clone()) {
+            return Err(within(ConfigError::invalid(
+                "needs a name of its own, of letters, digits, `-`, `.` and `_`",
+            )));
         }
         let webhook = match webhook {
             Some(entry) => Some(entry.open(&name, load.clone()).await.map_err(within)?),
@@ -279,6 +296,22 @@ async fn from_text(text: &str, load: &KubeconfigLoader) -> Result<Arc<[Mode]>, C
         modes.push(Mode::new(&r#type, webhook).map_err(within)?);
     }
     to_chain(modes)
+}
+
+fn built_in_types(chain: &[Mode]) -> Vec<Discriminant<Mode>> {
+    let built_in = chain.iter().filter(|mode| mode.webhook().is_none());
+    built_in.map(discriminant).collect()
+}
+
+/// A file that is only partly written can be valid, and would lock users out if it lacked RBAC.
+fn require_types(chain: &[Mode], required: &[Discriminant<Mode>]) -> Result<(), ConfigError> {
+    let present = built_in_types(chain);
+    if required.iter().all(|mode| present.contains(mode)) {
+        return Ok(());
+    }
+    Err(ConfigError::invalid(
+        "removing an authorizer other than a webhook needs a restart",
+    ))
 }
 
 /// The current authorizers.
@@ -333,6 +366,21 @@ impl Modes {
         of_webhooks.chain(of_file).collect()
     }
 
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let evaluations = Family::<[(&str, String); 2], Counter>::default();
+        for webhook in self.current().iter().filter_map(Mode::webhook) {
+            for (result, count) in webhook.review_counts() {
+                let labels = [("name", webhook.name().into()), ("result", result.into())];
+                evaluations.get_or_create(&labels).inc_by(count);
+            }
+        }
+        registry.register(
+            "apiserver_authorization_webhook_evaluations",
+            "Number of reviews sent to each authorization webhook, by result",
+            evaluations,
+        );
+    }
+
     /// Reloads the file and probes failing webhooks, until the server stops.
     pub(crate) async fn run(self: Arc<Self>, env: Arc<dyn Env>) {
         tokio::join!(self.watch_file(&*env), self.probe_webhooks(&*env));
@@ -354,12 +402,14 @@ impl Modes {
             return;
         };
         let mut in_use = initial_text.clone();
+        let required = built_in_types(&self.current());
         loop {
             env.sleep(CHECK_INTERVAL).await;
             let reload = async {
                 let text = file.read().await?;
                 if text != in_use {
                     let chain = from_text(&text, load).await?;
+                    require_types(&chain, &required)?;
                     *self.chain.write().unwrap_or_else(PoisonError::into_inner) = chain;
                     in_use = text;
                     tracing::info!("reloaded the authorization configuration");

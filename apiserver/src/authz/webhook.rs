@@ -12,9 +12,11 @@ use kontiki_registry::authz::{Target, User};
 use kontiki_registry::cel::Program;
 use kontiki_registry::cel::check::check_lenient_returning;
 use kontiki_registry::dynamic_admission::expression::{MatchConditions, to_cel_value};
-use kontiki_registry::json::{abbreviate, remove_at, str_at};
+use kontiki_registry::json::{abbreviate, remove_at};
+use prometheus_client::metrics::counter::Counter;
 use ring::digest::{SHA256, digest};
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
 use super::request::{AccessRequest, Opinion, Verdict};
@@ -49,6 +51,15 @@ pub(super) struct Webhook {
     call_permits: Semaphore,
     health: DependencyHealth,
     condition_warning: Once,
+    answered_reviews: Counter,
+    failed_reviews: Counter,
+}
+
+#[derive(Deserialize)]
+struct ReviewStatus {
+    allowed: Option<bool>,
+    denied: Option<bool>,
+    reason: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -57,8 +68,8 @@ enum ReviewError {
     Timeout(Duration),
     #[error(transparent)]
     Remote(#[from] RemoteError),
-    #[error("the response is not valid JSON: {0}")]
-    InvalidJson(#[from] serde_json::Error),
+    #[error("the response is not a SubjectAccessReview: {0}")]
+    InvalidResponse(#[from] serde_json::Error),
 }
 
 impl Webhook {
@@ -70,7 +81,21 @@ impl Webhook {
             call_permits: Semaphore::new(MAX_CONCURRENT_REVIEWS),
             health: DependencyHealth::default(),
             condition_warning: Once::new(),
+            answered_reviews: Counter::default(),
+            failed_reviews: Counter::default(),
         }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.options.name
+    }
+
+    /// Returns how many reviews had each result.
+    pub(super) fn review_counts(&self) -> [(&'static str, u64); 2] {
+        [
+            ("success", self.answered_reviews.get()),
+            ("error", self.failed_reviews.get()),
+        ]
     }
 
     pub(super) fn problem(&self) -> Option<Problem> {
@@ -123,9 +148,17 @@ impl Webhook {
             return entry.1.clone();
         }
         let verdict = match self.call(env, &review).await {
-            Ok(response) => to_verdict(&response["status"]),
-            Err(error) => return self.failure(&error),
+            Ok(verdict) => verdict,
+            Err(error) => {
+                // Every request fails during an outage, so the log gets ever fewer of them.
+                let failures = self.failed_reviews.inc() + 1;
+                if failures.is_power_of_two() {
+                    tracing::warn!(webhook = options.name, failures, %error, "an authorization webhook failed");
+                }
+                return self.failure(&error);
+            }
         };
+        self.answered_reviews.inc();
         let ttl = match verdict.opinion {
             Opinion::Allow => options.authorized_ttl,
             Opinion::Deny | Opinion::None => options.unauthorized_ttl,
@@ -160,13 +193,13 @@ impl Webhook {
         json!({"apiVersion": api_version, "kind": "SubjectAccessReview", "spec": spec}).to_string()
     }
 
-    async fn call(&self, env: &dyn Env, review: &str) -> Result<Value, ReviewError> {
+    async fn call(&self, env: &dyn Env, review: &str) -> Result<Verdict, ReviewError> {
         let timeout = self.options.timeout;
         let within_timeout = async {
             tokio::select! {
                 biased;
                 () = env.sleep(timeout) => Err(ReviewError::Timeout(timeout)),
-                response = self.post(env, review) => Ok(serde_json::from_slice(&response?)?),
+                response = self.post(env, review) => Ok(to_verdict(&response?)?),
             }
         };
         self.health.observe(env, within_timeout).await
@@ -187,16 +220,21 @@ impl Webhook {
     }
 }
 
-fn to_verdict(status: &Value) -> Verdict {
-    let opinion = match (status["allowed"] == true, status["denied"] == true) {
-        (_, true) => Opinion::Deny,
-        (true, false) => Opinion::Allow,
-        (false, false) => Opinion::None,
+/// A response without a status has no opinion. One with a wrong type is an error, so that the
+/// failure policy applies.
+fn to_verdict(response: &[u8]) -> serde_json::Result<Verdict> {
+    let review: Map<String, Value> = serde_json::from_slice(response)?;
+    let Some(status) = review.get("status").filter(|status| !status.is_null()) else {
+        return Ok(Verdict::default());
     };
-    Verdict::new(
-        opinion,
-        abbreviate(str_at(status, &["reason"]), MAX_REASON_BYTES),
-    )
+    let status = ReviewStatus::deserialize(status)?;
+    let opinion = match (status.allowed, status.denied) {
+        (_, Some(true)) => Opinion::Deny,
+        (Some(true), _) => Opinion::Allow,
+        _ => Opinion::None,
+    };
+    let reason = status.reason.unwrap_or_default();
+    Ok(Verdict::new(opinion, abbreviate(&reason, MAX_REASON_BYTES)))
 }
 
 /// Type-checks a match condition against the spec of a SubjectAccessReview.

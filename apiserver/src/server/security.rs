@@ -171,10 +171,11 @@ impl SecurityConfig {
         }
     }
 
-    /// Appends the flow control, encryption and audit metrics to the `/metrics` text.
+    /// Appends the flow control, authorization, encryption and audit metrics to the `/metrics` text.
     pub(super) fn encode_metrics(&self, out: &mut String) -> std::fmt::Result {
         let mut registry = prometheus_client::registry::Registry::default();
         self.flow_controller.register_metrics(&mut registry);
+        self.authorizers.register_metrics(&mut registry);
         self.keyring.register_metrics(&mut registry);
         if let Some(audit) = &self.audit {
             audit.register_metrics(&mut registry);

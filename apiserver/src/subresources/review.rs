@@ -63,7 +63,13 @@ impl Subresources {
 
     /// Lists what the user may do in a namespace, through RBAC and through the built-in rules.
     fn review_rules(&self, user: &User, namespace: &str) -> Value {
-        let (mut rules, errors) = self.authorizer.rules_for(user, namespace);
+        let (mut rules, mut errors) = self.authorizer.rules_for(user, namespace);
+        if user.node_name().is_some() {
+            errors.push("node authorizer does not support user rule resolution".into());
+        }
+        if self.authorizer.modes.has_webhook() {
+            errors.push("webhook authorizer does not support user rule resolution".into());
+        }
         if user.in_group("system:masters") {
             rules.push(PolicyRule::all_resources());
             rules.push(PolicyRule::all_non_resource_urls());
@@ -80,10 +86,6 @@ impl Subresources {
         });
         if !errors.is_empty() {
             status["evaluationError"] = json!(errors.join(", "));
-        }
-        // A node's permissions depend on its pods, and a webhook cannot list what it allows.
-        if user.node_name().is_some() || self.authorizer.modes.has_webhook() {
-            status["incomplete"] = json!(true);
         }
         status
     }

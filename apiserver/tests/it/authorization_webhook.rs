@@ -30,6 +30,10 @@ async fn start_webhook(delay: Duration) -> Arc<MockServer> {
             "creator" => json!({"allowed": spec["resourceAttributes"]["verb"] == "create"}),
             "denied" => json!({"denied": true, "reason": "not today"}),
             "broken" => return Response::builder().status(404).body(Bytes::new()).unwrap(),
+            "list" => return json_response(&json!([])),
+            "text" => json!("Failure"),
+            "quoted" => json!({"denied": "true"}),
+            "empty" => return json_response(&json!({})),
             _ => json!({"allowed": false}),
         };
         json_response(&json!({"status": status}))
@@ -197,6 +201,11 @@ async fn invalid_configuration_is_refused_with_the_reason() {
             json!("request.usr == 'a'"),
             "matchConditions",
         ),
+        (
+            "/0/webhook/connectionInfo/kubeConfigFile",
+            json!("a"),
+            "absolute",
+        ),
         ("/0/type", json!("RBAC"), "require each other"),
         ("/1/name", json!("guard"), "a name of its own"),
         ("/1/type", json!("ABAC"), "is not one of"),
@@ -212,4 +221,39 @@ async fn invalid_configuration_is_refused_with_the_reason() {
         let error = opened.map(drop).unwrap_err().to_string();
         assert!(error.contains(message), "{error}");
     }
+}
+
+#[tokio::test]
+async fn malformed_response_is_a_counted_failure() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let webhook = start_webhook(Duration::ZERO).await;
+    let settings = settings(file.path(), &configuration(), &webhook);
+    let server = Server::start_with_security(&LocalKv::new(), settings).await;
+    for user in ["list", "text", "quoted"] {
+        assert_rejected(
+            get_as(&server, user, SECRETS).await,
+            500,
+            "not a SubjectAccessReview",
+        );
+    }
+    assert_eq!(get_as(&server, "empty", SECRETS).await.0, 200);
+
+    let metrics = server.get("/metrics").await.1;
+    let errors = r#"webhook_evaluations_total{name="guard",result="error"} 3"#;
+    assert!(metrics.as_str().unwrap().contains(errors), "{metrics}");
+}
+
+#[tokio::test]
+async fn truncated_file_removes_no_authorizer() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let webhook = start_webhook(Duration::ZERO).await;
+    let mut configuration = configuration();
+    let settings = settings(file.path(), &configuration, &webhook);
+    let server = Server::start_with_security(&LocalKv::new(), settings).await;
+    configuration["authorizers"].as_array_mut().unwrap().pop();
+    std::fs::write(&file, configuration.to_string()).unwrap();
+    let is_reported =
+        async || format!("{:?}", server.handle.problems()).contains("needs a restart");
+    eventually("the reload is refused", is_reported).await;
+    assert_eq!(get_as(&server, "other", SECRETS).await.0, 200);
 }

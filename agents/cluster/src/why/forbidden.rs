@@ -148,6 +148,12 @@ pub(super) async fn run(args: &ForbiddenArgs) -> Result<()> {
         );
         return Ok(());
     }
+    if review["status"]["denied"] == true {
+        let failure = review["status"]["evaluationError"].as_str();
+        let cause = failure.unwrap_or("an authorization webhook denies it");
+        println!("No role can allow this request: {cause}.");
+        return Ok(());
+    }
     println!("Groups: {}", user.groups.join(", "));
     match list_rbac(&kube).await {
         Ok(roles) => print!("{}", roles.advise(&user, verb, target)),
