@@ -200,6 +200,23 @@ pub fn authorize(user: &User, verb: &str, target: Target<'_>) -> Decision {
     }
 }
 
+/// Returns the default ClusterRole and binding that a built-in rule only stands in for. The health
+/// endpoints have none, because clients choose their server by them.
+pub fn default_role_for(target: Target<'_>) -> Option<&'static str> {
+    match target {
+        Target::Path(path) => match path.split('/').nth(1)? {
+            "version" => Some("system:public-info-viewer"),
+            "api" | "apis" | "openapi" => Some("system:discovery"),
+            _ => None,
+        },
+        Target::Resource {
+            group, resource, ..
+        } => SELF_SUBJECT_REVIEWS
+            .contains(&(group, resource))
+            .then_some("system:basic-user"),
+    }
+}
+
 /// Returns whether `path` matches one of the patterns. A trailing `*` makes a pattern a prefix.
 pub(crate) fn matches_path(patterns: &[impl AsRef<str>], path: &str) -> bool {
     patterns.iter().map(AsRef::as_ref).any(|p| {

@@ -83,17 +83,20 @@ impl Authorizer {
         ControlFlow::Break(verdict)
     }
 
-    /// The built-in rules stand in for the default roles, so they apply before those are loaded.
+    /// The built-in rules stand in for the default roles until those are loaded.
     fn ask_rbac(
         &self,
         AccessRequest {
             user, verb, target, ..
         }: AccessRequest<'_>,
     ) -> Verdict {
-        if authz::authorize(user, verb, target) == Decision::Allow {
+        let policy = self.rbac.policy();
+        let default_role = authz::default_role_for(target).filter(|_| verb != "head");
+        let is_loaded = default_role.is_some_and(|name| policy.has_role_and_binding(name));
+        if !is_loaded && authz::authorize(user, verb, target) == Decision::Allow {
             return Verdict::new(Opinion::Allow, "");
         }
-        match self.rbac.policy().authorize(user, verb, target) {
+        match policy.authorize(user, verb, target) {
             (Decision::Allow, binding) => Verdict::new(Opinion::Allow, binding),
             (Decision::Deny(reason), _) => Verdict::new(Opinion::None, reason),
         }

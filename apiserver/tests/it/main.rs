@@ -45,6 +45,7 @@ mod grpc_round_trips;
 mod grpc_typed;
 mod grpc_unusual_values;
 mod health;
+mod hardening;
 mod helpers;
 mod history;
 mod idempotency;

@@ -150,6 +150,12 @@ impl Policy {
         self.bindings.insert(key, binding);
     }
 
+    /// Returns whether both a ClusterRole and a ClusterRoleBinding have this name.
+    pub fn has_role_and_binding(&self, name: &str) -> bool {
+        let binding = (String::new(), name.to_owned());
+        self.cluster_roles.contains_key(name) && self.bindings.contains_key(&binding)
+    }
+
     /// Returns the rules of a Role or ClusterRole.
     pub fn role_rules(
         &self,
