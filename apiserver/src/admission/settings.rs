@@ -20,7 +20,8 @@ const ALWAYS_ON: &str = "AlwaysAdmit CertificateApproval CertificateSigning \
     NamespaceExists NamespaceLifecycle NodeRestriction PersistentVolumeClaimResize \
     PodResizeValidator PodTopologyLabels Priority ResourceQuota RuntimeClass ServiceAccount \
     StorageObjectInUseProtection TaintNodesByCondition ValidatingAdmissionPolicy \
-    ValidatingAdmissionWebhook NodeDeclaredFeatureValidator";
+    ValidatingAdmissionWebhook NodeDeclaredFeatureValidator JobValidation PodGroupProtection \
+    PodGroupWorkloadExists";
 const OPTIONAL: &str = "AlwaysPullImages, DenyServiceExternalIPs, EventRateLimit, \
     ExtendedResourceToleration, LimitPodHardAntiAffinityTopology, \
     OwnerReferencesPermissionEnforcement and PodNodeSelector";
@@ -55,12 +56,21 @@ struct PluginEntry {
     configuration: Option<Value>,
 }
 
-/// Returns the configuration of each plugin that has one.
-fn read_configurations(file: &Path) -> Result<BTreeMap<String, Value>, ConfigError> {
+/// Returns the configuration of each plugin that has one. The file of a plugin that is not
+/// `enabled` need not exist.
+fn read_configurations(
+    file: &Path,
+    enabled: &BTreeSet<&str>,
+) -> Result<BTreeMap<String, Value>, ConfigError> {
     let read = |path: &Path| config_file::to_document(&config_file::read(path)?);
+    let document = read(file)?;
+    // This form is older than the AdmissionConfiguration.
+    if document.get("podNodeSelectorPluginConfig").is_some() {
+        return Ok([("PodNodeSelector".into(), document)].into());
+    }
     let versions = ["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"];
     let AdmissionConfiguration { plugins } =
-        config_file::from_document(read(file)?, &versions, "AdmissionConfiguration")?;
+        config_file::from_document(document, &versions, "AdmissionConfiguration")?;
     let mut configurations = BTreeMap::new();
     for PluginEntry {
         name,
@@ -68,10 +78,13 @@ fn read_configurations(file: &Path) -> Result<BTreeMap<String, Value>, ConfigErr
         configuration,
     } in plugins
     {
-        let configuration = match (configuration, path) {
+        let configuration = match (configuration, path.filter(|path| path != Path::new(""))) {
             (Some(configuration), _) => configuration,
-            (None, Some(path)) if path != Path::new("") => read(&file.with_file_name(path))?,
-            (None, _) => continue,
+            (None, Some(_)) if !enabled.contains(&*name) => Value::Null,
+            (None, Some(path)) => read(&file.with_file_name(&path)).map_err(|error| {
+                ConfigError::within(format!("{name} in {}", path.display()), error)
+            })?,
+            (None, None) => continue,
         };
         if configurations.insert(name.clone(), configuration).is_some() {
             return Err(ConfigError::within(name, "is configured twice"));
@@ -90,14 +103,15 @@ pub(crate) struct Plugins {
 
 impl Plugins {
     pub(crate) fn open(settings: &AdmissionSettings) -> Result<Self, ConfigError> {
+        let names = settings.plugins.iter().map(|name| name.trim());
+        let names = BTreeSet::from_iter(names.chain(["PodSecurity"]));
         let file = settings.config_file.as_deref();
         let mut configurations = file
-            .map(read_configurations)
+            .map(|file| read_configurations(file, &names))
             .transpose()?
             .unwrap_or_default();
-        let names = settings.plugins.iter().map(|name| name.trim());
         let mut plugins = Self::default();
-        for name in BTreeSet::from_iter(names.chain(["PodSecurity"])) {
+        for name in names {
             let enabled = plugins.enable(name, configurations.remove(name));
             enabled.map_err(|error| ConfigError::within(name, error))?;
         }

@@ -199,3 +199,20 @@ async fn settings_that_would_have_no_effect_are_refused() {
         assert!(error.contains(message), "{error}");
     }
 }
+
+#[tokio::test]
+async fn configurations_that_kubernetes_tolerates_are_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    for file in [
+        json!({"podNodeSelectorPluginConfig": {"default": "a=1"}}),
+        json!({
+            "apiVersion": "apiserver.config.k8s.io/v1",
+            "kind": "AdmissionConfiguration",
+            "plugins": [{"name": "EventRateLimit", "path": "missing.yaml"}],
+        }),
+    ] {
+        let settings = settings(dir.path(), "PodNodeSelector,JobValidation", "{}");
+        std::fs::write(dir.path().join("all.yaml"), file.to_string()).unwrap();
+        SecurityConfig::open(settings).await.unwrap();
+    }
+}
