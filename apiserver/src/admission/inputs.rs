@@ -129,8 +129,15 @@ impl AdmissionInputs {
         old: Option<&Value>,
         warnings: &WarningRecorder,
     ) -> Result<()> {
-        let verdict = self
-            .with_related_objects(|related| admission::validate(request, object, old, related))?;
+        let is_new_pod = old.is_none() && request.core_kind() == Some("Pod");
+        let verdict = self.with_related_objects(|related| {
+            if is_new_pod && let Some(namespace) = related.namespace {
+                let config = &related.config.pod_security;
+                let (key, value) = config.audit_annotation(&request.user.name, object, namespace);
+                crate::audit::context::annotate(key, &value);
+            }
+            admission::validate(request, object, old, related)
+        })?;
         for text in &verdict.audit_violations {
             crate::audit::context::annotate("pod-security.kubernetes.io/audit-violations", text);
             let resource = request.resource_type.group_resource();

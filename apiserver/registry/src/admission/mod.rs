@@ -117,7 +117,7 @@ pub struct Request<'a> {
 
 impl Request<'_> {
     /// Returns the kind, if the request is for a whole object of the core group.
-    fn core_kind(&self) -> Option<&str> {
+    pub fn core_kind(&self) -> Option<&str> {
         let is_core_object = self.resource_type.group.is_empty() && self.subresource.is_none();
         is_core_object.then_some(&self.resource_type.kind)
     }
@@ -326,16 +326,11 @@ pub fn validate(
         }
         ("", "Namespace", "") => {
             pod_security::check_namespace(req.resource_type, obj, old)?;
-            let warnings = old
-                .map(|old| {
-                    pod_security::existing_pod_warnings(
-                        &related.config.pod_security,
-                        obj,
-                        old,
-                        related.pods,
-                    )
-                })
+            let config = &related.config.pod_security;
+            let mut warnings = old
+                .map(|old| pod_security::existing_pod_warnings(config, obj, old, related.pods))
                 .unwrap_or_default();
+            warnings.extend(config.exemption_warning(obj, old));
             return Ok(ValidationOutcome {
                 warnings,
                 ..ValidationOutcome::default()

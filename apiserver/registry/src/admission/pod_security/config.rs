@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::labels::Policy;
+use super::labels::{Mode, Policy};
 use crate::json::str_at;
 
 /// The settings of the plugin. By default, only labels count.
@@ -39,13 +39,59 @@ fn parse_defaults<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<P
 
 impl Config {
     pub(super) fn policy_of(&self, namespace: &Value) -> Policy {
-        let name = str_at(namespace, &["metadata", "name"]);
-        if self.exemptions.namespaces.contains(name) {
+        if self.exempts_namespace(namespace) {
             return Policy::default();
         }
+        self.requested_policy(namespace)
+    }
+
+    fn requested_policy(&self, namespace: &Value) -> Policy {
         self.defaults
             .with_labels(&namespace["metadata"]["labels"])
             .0
+    }
+
+    /// Returns a warning if a write gives an exempt namespace a policy of its own.
+    pub(crate) fn exemption_warning(
+        &self,
+        namespace: &Value,
+        old: Option<&Value>,
+    ) -> Option<String> {
+        let policy = self.requested_policy(namespace);
+        let is_new =
+            policy != self.defaults && old.is_none_or(|old| self.requested_policy(old) != policy);
+        (is_new && self.exempts_namespace(namespace) && !policy.is_fully_privileged()).then(|| {
+            let name = &namespace["metadata"]["name"];
+            format!("namespace {name} is exempt from Pod Security, and its policy will be ignored")
+        })
+    }
+
+    /// Returns the audit annotation that names a pod's exemption, or else the enforced standard.
+    pub fn audit_annotation(
+        &self,
+        user: &str,
+        pod: &Value,
+        namespace: &Value,
+    ) -> (&'static str, String) {
+        let exemption = if self.exempts_namespace(namespace) {
+            "namespace"
+        } else if self.exempts_user(user) {
+            "user"
+        } else if self.exempts_pod(pod) {
+            "runtimeClass"
+        } else {
+            let enforced = self.policy_of(namespace).get(Mode::Enforce);
+            return (
+                "pod-security.kubernetes.io/enforce-policy",
+                enforced.to_string(),
+            );
+        };
+        ("pod-security.kubernetes.io/exempt", exemption.into())
+    }
+
+    fn exempts_namespace(&self, namespace: &Value) -> bool {
+        let name = str_at(namespace, &["metadata", "name"]);
+        self.exemptions.namespaces.contains(name)
     }
 
     pub(crate) fn exempts_user(&self, name: &str) -> bool {
@@ -55,5 +101,29 @@ impl Config {
     pub(super) fn exempts_pod(&self, pod: &Value) -> bool {
         let class = pod["spec"]["runtimeClassName"].as_str();
         class.is_some_and(|class| self.exemptions.runtime_classes.contains(class))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn exemptions_are_reported() {
+        let exemptions = json!({"exemptions": {"namespaces": ["open"], "usernames": ["ops"]}});
+        let config = Config::deserialize(exemptions).unwrap();
+        let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
+        let [open, other] =
+            ["open", "other"].map(|name| json!({"metadata": {"name": name, "labels": labels}}));
+        assert!(config.exemption_warning(&open, None).is_some());
+        assert_eq!(config.exemption_warning(&open, Some(&open)), None);
+        assert_eq!(config.exemption_warning(&other, None), None);
+
+        let annotation = |user, namespace| config.audit_annotation(user, &json!({}), namespace).1;
+        assert_eq!(annotation("a", &open), "namespace");
+        assert_eq!(annotation("ops", &other), "user");
+        assert_eq!(annotation("a", &other), "baseline:latest");
     }
 }
