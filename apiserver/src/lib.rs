@@ -67,7 +67,7 @@ pub use authn::webhook::TokenWebhookSettings;
 pub use authz::config::{AuthorizationSettings, AuthorizationWebhookSettings, KubeconfigLoader};
 pub use certificates::signer::{SigningSettings, certificate_with_groups};
 pub use controllers::bootstrap::ServiceNetwork;
-pub use egress::remote::RemoteSettings;
+pub use egress::remote::{RemoteSettings, RemoteSettingsLoader};
 pub use egress::tls::ClientIdentity;
 pub use error::StartError;
 pub use filters::flow_control::controller::FlowControlSettings;

@@ -10,10 +10,12 @@ use std::time::Duration;
 use kontiki_base::limits;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dial::DialOptions;
+use reqwest::Method;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use serde_json::Value;
+use tokio::sync::watch;
 
 use super::error::{RemoteError, root_cause};
 use super::resolver::Resolver;
@@ -21,6 +23,11 @@ use super::tls::{client_config_builder, server_verifier};
 use crate::error::ConfigError;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Reads the settings again from their files. It may block.
+pub type RemoteSettingsLoader =
+    Arc<dyn Fn() -> Result<RemoteSettings, axum::BoxError> + Send + Sync>;
 
 /// The URL of an external server, and the credentials for it.
 pub struct RemoteSettings {
@@ -30,26 +37,29 @@ pub struct RemoteSettings {
     pub dial: DialOptions,
     /// A bearer token.
     pub token: Option<String>,
+    /// If this is set, the client follows the rotation of its token, certificate and CA.
+    pub reload: Option<RemoteSettingsLoader>,
 }
 
-/// A client for one external server.
-pub(crate) struct RemoteClient {
+impl RemoteSettings {
+    fn has_credentials_of(&self, other: &Self) -> bool {
+        self.token == other.token
+            && self.tls.identity == other.tls.identity
+            && self.tls.ca_pem == other.tls.ca_pem
+    }
+}
+
+/// An HTTP client with one version of the settings.
+struct Transport {
     url: reqwest::Url,
     http: reqwest::Client,
-    timeout: Duration,
-    token: Option<String>,
+    settings: RemoteSettings,
 }
 
-impl RemoteClient {
-    pub(crate) async fn open(
-        RemoteSettings {
-            url,
-            tls,
-            dial,
-            token,
-        }: RemoteSettings,
-    ) -> Result<Self, ConfigError> {
-        let parsed = reqwest::Url::parse(&url)
+impl Transport {
+    async fn open(settings: RemoteSettings) -> Result<Self, ConfigError> {
+        let RemoteSettings { url, tls, dial, .. } = &settings;
+        let parsed = reqwest::Url::parse(url)
             .ok()
             .filter(|url| matches!(url.scheme(), "http" | "https"));
         let url = parsed.ok_or_else(|| {
@@ -90,8 +100,61 @@ impl RemoteClient {
         Ok(Self {
             url,
             http,
+            settings,
+        })
+    }
+
+    fn request(&self, method: Method, url: impl reqwest::IntoUrl) -> reqwest::RequestBuilder {
+        let request = self.http.request(method, url);
+        match &self.settings.token {
+            Some(token) => request.bearer_auth(token),
+            None => request,
+        }
+    }
+}
+
+/// Runs until the client is dropped.
+async fn follow_credentials(load: RemoteSettingsLoader, transport: watch::Sender<Transport>) {
+    let mut was_failing = false;
+    while tokio::time::timeout(RELOAD_INTERVAL, transport.closed())
+        .await
+        .is_err()
+    {
+        let reloaded = reload_credentials(load.clone(), &transport).await;
+        if !was_failing && let Err(error) = &reloaded {
+            tracing::warn!(%error, "cannot reload the credentials of a webhook; keeping the previous ones");
+        }
+        was_failing = reloaded.is_err();
+    }
+}
+
+async fn reload_credentials(
+    load: RemoteSettingsLoader,
+    transport: &watch::Sender<Transport>,
+) -> Result<(), axum::BoxError> {
+    let settings = tokio::task::spawn_blocking(move || load()).await??;
+    if !settings.has_credentials_of(&transport.borrow().settings) {
+        transport.send_replace(Transport::open(settings).await?);
+    }
+    Ok(())
+}
+
+/// A client for one external server.
+pub(crate) struct RemoteClient {
+    transport: watch::Receiver<Transport>,
+    timeout: Duration,
+}
+
+impl RemoteClient {
+    pub(crate) async fn open(mut settings: RemoteSettings) -> Result<Self, ConfigError> {
+        let reload = settings.reload.take();
+        let (sender, transport) = watch::channel(Transport::open(settings).await?);
+        if let Some(load) = reload {
+            tokio::spawn(follow_credentials(load, sender));
+        }
+        Ok(Self {
+            transport,
             timeout: REQUEST_TIMEOUT,
-            token,
         })
     }
 
@@ -104,9 +167,12 @@ impl RemoteClient {
         &self,
         body: impl Into<reqwest::Body>,
     ) -> Result<Vec<u8>, RemoteError> {
+        let request = {
+            let transport = self.transport.borrow();
+            transport.request(Method::POST, transport.url.clone())
+        };
         self.send(
-            self.http
-                .post(self.url.clone())
+            request
                 .header("content-type", "application/json")
                 .body(body),
         )
@@ -115,23 +181,18 @@ impl RemoteClient {
 
     /// Fetches JSON from another URL, with the same TLS settings and credentials.
     pub(crate) async fn get_json(&self, url: &str) -> Result<Value, RemoteError> {
-        let bytes = self
-            .send(self.http.get(url))
-            .await
-            .map_err(|error| RemoteError::Get {
-                url: url.to_owned(),
-                cause: Box::new(error),
-            })?;
+        let request = self.transport.borrow().request(Method::GET, url);
+        let bytes = self.send(request).await.map_err(|error| RemoteError::Get {
+            url: url.to_owned(),
+            cause: Box::new(error),
+        })?;
         serde_json::from_slice(&bytes).map_err(|cause| RemoteError::InvalidJson {
             url: url.to_owned(),
             cause,
         })
     }
 
-    async fn send(&self, mut request: reqwest::RequestBuilder) -> Result<Vec<u8>, RemoteError> {
-        if let Some(token) = &self.token {
-            request = request.bearer_auth(token);
-        }
+    async fn send(&self, request: reqwest::RequestBuilder) -> Result<Vec<u8>, RemoteError> {
         let mut response = request
             .timeout(self.timeout)
             .send()

@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Method, Request, Response};
 use kontiki_apiserver::{
-    AuthorizationSettings, AuthorizationWebhookSettings, SecurityConfig, SecuritySettings,
+    AuthorizationSettings, AuthorizationWebhookSettings, RemoteSettings, SecurityConfig,
+    SecuritySettings,
 };
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api;
@@ -30,6 +31,7 @@ async fn start_webhook(delay: Duration) -> Arc<MockServer> {
             "creator" => json!({"allowed": spec["resourceAttributes"]["verb"] == "create"}),
             "denied" => json!({"denied": true, "reason": "not today"}),
             "broken" => return Response::builder().status(404).body(Bytes::new()).unwrap(),
+            "with-token" => json!({"denied": !request.headers().contains_key("authorization")}),
             "list" => return json_response(&json!([])),
             "text" => json!("Failure"),
             "quoted" => json!({"denied": "true"}),
@@ -256,4 +258,31 @@ async fn truncated_file_removes_no_authorizer() {
         async || format!("{:?}", server.handle.problems()).contains("needs a restart");
     eventually("the reload is refused", is_reported).await;
     assert_eq!(get_as(&server, "other", SECRETS).await.0, 200);
+}
+
+#[tokio::test]
+async fn webhook_gets_a_rotated_token() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let webhook = start_webhook(Duration::ZERO).await;
+    let mut configuration = configuration();
+    configuration["authorizers"][0]["webhook"]["cacheUnauthorizedRequests"] = json!(false);
+    let mut settings = settings(file.path(), &configuration, &webhook);
+    let load = Arc::new(move |_: &Path| {
+        let initial = webhook.remote_settings();
+        let webhook = webhook.clone();
+        let reload = move || {
+            Ok(RemoteSettings {
+                token: Some("new".into()),
+                ..webhook.remote_settings()
+            })
+        };
+        Ok(RemoteSettings {
+            reload: Some(Arc::new(reload)),
+            ..initial
+        })
+    });
+    settings.authorization = Some(AuthorizationSettings::File(file.path().into(), load));
+    let server = Server::start_with_security(&LocalKv::new(), settings).await;
+    let is_allowed = async || get_as(&server, "with-token", SECRETS).await.0 == 200;
+    eventually("the new token is sent", is_allowed).await;
 }

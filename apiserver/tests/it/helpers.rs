@@ -50,6 +50,7 @@ impl MockServer {
             tls,
             dial: DialOptions::default(),
             token: None,
+            reload: None,
         }
     }
 }

@@ -173,7 +173,7 @@ impl Kubeconfig {
         );
         let cluster = self.find_entry("cluster", name_of("cluster"))?;
         let user = match name_of("user") {
-            "" if self.entries("user").all(|user| !user.name.is_empty()) => Entry {
+            name if self.entries("user").all(|user| user.name != name) => Entry {
                 fields: &Value::Null,
                 ..cluster
             },
@@ -197,6 +197,7 @@ impl Kubeconfig {
             tls,
             dial: cluster.dial_options()?,
             token: user.token()?,
+            reload: None,
         })
     }
 
@@ -288,7 +289,14 @@ impl<'a> Entry<'a> {
     }
 
     fn identity(&self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
-        Ok(self.pem("client-certificate")?.zip(self.pem("client-key")?))
+        let certificate = self.pem("client-certificate")?;
+        let key = self.pem("client-key")?;
+        ensure!(
+            certificate.is_none() || key.is_some(),
+            "user {:?} in the kubeconfig has a client-certificate but no client-key",
+            self.name
+        );
+        Ok(certificate.zip(key))
     }
 
     /// Returns the decoded value of `FIELD-data`, or else the contents of the file in `FIELD`.
@@ -370,6 +378,23 @@ users:
         let remote = Kubeconfig(vec![(PathBuf::new(), file)]).webhook().unwrap();
         assert_eq!(remote.url, "https://hook");
         assert_eq!(remote.token.as_deref(), Some("t"));
+    }
+
+    #[test]
+    fn webhook_may_lack_its_user_but_not_half_of_it() {
+        let webhook = |users: Value| {
+            let file = json!({
+                "current-context": "a",
+                "contexts": [{"name": "a", "context": {"user": "u"}}],
+                "clusters": [{"cluster": {"server": "https://hook"}}],
+                "users": users,
+            });
+            Kubeconfig(vec![(PathBuf::new(), file)]).webhook()
+        };
+        assert_eq!(webhook(json!([])).unwrap().token, None);
+        let without_key = json!([{"name": "u", "user": {"client-certificate-data": "Q0E="}}]);
+        let error = webhook(without_key).map(drop).unwrap_err();
+        assert!(error.to_string().contains("no client-key"), "{error}");
     }
 
     #[test]

@@ -77,9 +77,15 @@ pub(super) struct AuthorizationArgs {
 }
 
 pub(super) fn load_webhook_config(kubeconfig: &Path) -> Result<RemoteSettings> {
-    Kubeconfig::read(&[kubeconfig.to_owned()])?
+    let settings = Kubeconfig::read(&[kubeconfig.to_owned()])?
         .webhook()
-        .with_context(|| format!("{} is not a valid webhook kubeconfig", kubeconfig.display()))
+        .with_context(|| format!("{} is not a valid webhook kubeconfig", kubeconfig.display()))?;
+    let path = kubeconfig.to_owned();
+    let reload = move || load_webhook_config(&path).map_err(|e| format!("{e:#}").into());
+    Ok(RemoteSettings {
+        reload: Some(Arc::new(reload)),
+        ..settings
+    })
 }
 
 impl AuthorizationArgs {

@@ -175,6 +175,7 @@ impl OidcAuthenticator {
             tls,
             dial: DialOptions::default(),
             token: None,
+            reload: None,
         })
         .await?;
         Ok(Self {
