@@ -77,6 +77,7 @@ pub use import::{ImportError, Imported, ObjectImporter};
 pub use kontiki_registry::cel::device::compile as device_selector;
 pub use memory::allowance::{MemoryAllowance, MemoryUsage};
 pub use metrics::register_build_info;
+pub use request::request_info::REQUEST_TIMEOUT;
 pub use request::user::Caller;
 pub use server::config::{ApiConfig, CheckFailure, ExtraCheck, ExtraMetrics};
 pub use server::handle::{ApiHandle, ApiServer, InProcessApiServer};

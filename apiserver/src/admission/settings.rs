@@ -40,6 +40,17 @@ pub struct AdmissionSettings {
     pub config_file: Option<PathBuf>,
 }
 
+impl AdmissionSettings {
+    /// Returns whether a server with these settings runs the plugin.
+    pub fn runs(&self, plugin: &str) -> bool {
+        let is_default =
+            is_always_on(plugin) && !matches!(plugin, "AlwaysAdmit" | "NamespaceExists");
+        is_default
+            || plugin == "PodSecurity"
+            || self.plugins.iter().any(|name| name.trim() == plugin)
+    }
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AdmissionConfiguration {

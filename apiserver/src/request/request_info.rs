@@ -20,7 +20,7 @@ use crate::error::Result;
 use crate::storage::resources::served::ServedResources;
 
 /// Default and maximum timeout of a request that is not long-running.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct RequestInfo {
     /// `rest` or `grpc`.

@@ -16,8 +16,8 @@ use super::listener::{ConnectionLimit, ListenerState, accept_loop};
 use super::local::LocalConnector;
 use super::parts::Parts;
 use super::router::Router;
+use super::tasks;
 use super::tls::TlsConfig;
-use super::{tasks, tls};
 use crate::certificates::signer::SigningSettings;
 use crate::egress::tls::{ClientIdentity, node_connector};
 use crate::error::StartError;
@@ -118,7 +118,7 @@ impl ApiHandle {
         signer
             .map(|signer| security.set_signer(signer))
             .transpose()?;
-        let tls = tls::serving_config(&security.serving_tls(certificates))?;
+        let tls = security.serving_tls(certificates)?;
         if let Some(front_proxy) = &self.parts.front_proxy {
             let node_ca_pem = security.with_signer_ca(node_ca_pem);
             let connector = node_connector(&node_ca_pem, &front_proxy.client_cert)?;
@@ -297,7 +297,7 @@ impl ApiServer {
     /// immediately, and becomes ready once its caches are loaded.
     pub async fn start(mut config: ApiConfig) -> Result<ApiHandle, StartError> {
         let (state, state_receiver) = watch::channel(ListenerState {
-            tls: tls::serving_config(&config.security.serving_tls(&config.tls))?,
+            tls: config.security.serving_tls(&config.tls)?,
             no_quorum_reason: None,
             revoked_keys: config.security.revoked_keys.clone(),
         });

@@ -4,9 +4,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use rustls::SupportedCipherSuite;
 use tokio::sync::watch;
 
-use super::tls::TlsConfig;
+use super::tls::{ServingTls, TlsConfig, serving_config};
 use crate::admission::settings::{AdmissionSettings, Plugins};
 use crate::audit::backend::{AuditBackend, AuditSettings};
 use crate::authn::config::Authenticators;
@@ -45,6 +46,8 @@ pub struct SecuritySettings {
     pub encryption: Option<PathBuf>,
     /// Does not verify the serving certificates of nodes that upstream's kubelet runs.
     pub kubelet_insecure_tls: bool,
+    /// Restricts the cipher suites of TLS 1.2. An empty list leaves only TLS 1.3.
+    pub tls12_suites: Option<Vec<SupportedCipherSuite>>,
 }
 
 /// The security components of one server, built from [`SecuritySettings`] after their files were
@@ -63,6 +66,7 @@ pub struct SecurityConfig {
     pub(super) audit: Option<Arc<AuditBackend>>,
     pub(super) keyring: Arc<Keyring>,
     pub(super) kubelet_insecure_tls: bool,
+    tls12_suites: Option<Vec<SupportedCipherSuite>>,
     pub(super) front_proxy: watch::Sender<Option<ClientIdentity>>,
     /// The keys whose client certificates are refused.
     pub revoked_keys: kontiki_proto::revocation::RevokedKeys,
@@ -82,6 +86,7 @@ impl SecurityConfig {
         let mut config = Self {
             reject_anonymous: settings.reject_anonymous,
             kubelet_insecure_tls: settings.kubelet_insecure_tls,
+            tls12_suites: settings.tls12_suites,
             flow_controller: Arc::new(FlowController::new(settings.flow_control)),
             keyring: Arc::new(
                 Keyring::open(settings.encryption).map_err(setting_error("encryption at rest"))?,
@@ -164,11 +169,12 @@ impl SecurityConfig {
 
     /// Returns the TLS configuration of the API listener, which is the only listener that trusts
     /// client certificates from the CSR signer.
-    pub(super) fn serving_tls(&self, tls: &TlsConfig) -> TlsConfig {
-        TlsConfig {
+    pub(super) fn serving_tls(&self, tls: &TlsConfig) -> Result<ServingTls, StartError> {
+        let tls = TlsConfig {
             client_ca_pem: self.with_signer_ca(&tls.client_ca_pem),
             ..tls.clone()
-        }
+        };
+        serving_config(&tls, self.tls12_suites.as_deref())
     }
 
     /// Appends the flow control, authorization, encryption and audit metrics to the `/metrics` text.

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use kontiki_base::env::WallMs;
 use kontiki_proto::trust::Trusted;
-use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
+use rustls::{ServerConfig, SupportedCipherSuite};
 
 use crate::error::StartError;
 use crate::util::tls::{crypto_provider, parse_chain, parse_key, tls_error};
@@ -44,12 +44,20 @@ impl ServingTls {
 }
 
 /// Builds the listener's TLS configuration, which offers HTTP/2 and HTTP/1.1 through ALPN.
-pub(crate) fn serving_config(tls: &TlsConfig) -> Result<ServingTls, StartError> {
+pub(crate) fn serving_config(
+    tls: &TlsConfig,
+    tls12_suites: Option<&[SupportedCipherSuite]>,
+) -> Result<ServingTls, StartError> {
     let trusted = Trusted::from_pem(&tls.client_ca_pem, crypto_provider());
     let client_verifier = trusted
         .and_then(|trusted| trusted.clients(false))
         .map_err(|e| tls_error("client CA", e))?;
-    let mut config = ServerConfig::builder_with_provider(crypto_provider())
+    let mut provider = crypto_provider();
+    if let Some(allowed) = tls12_suites {
+        let suites = &mut Arc::make_mut(&mut provider).cipher_suites;
+        suites.retain(|suite| suite.tls13().is_some() || allowed.contains(suite));
+    }
+    let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|e| tls_error("protocol versions", e))?
         .with_client_cert_verifier(client_verifier.clone())

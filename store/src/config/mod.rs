@@ -18,7 +18,9 @@ use crate::auth::AuthOptions;
 use crate::engine::space::{DISK_RESERVE_BYTES, FsFreeSpace, SpaceLimits};
 use crate::error::StoreError;
 pub use crate::net::listen_url::{ListenUrl, ListenUrlError};
-pub use crate::net::tls::{PeerTls, Pem, TlsOptions, TlsVersions, cipher_suites};
+pub use crate::net::tls::{
+    PeerTls, Pem, TlsOptions, TlsVersions, cipher_suites, find_cipher_suite,
+};
 use crate::raft::node::Timings;
 pub use crate::version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::write::compactor::{CompactionMode, Retention};

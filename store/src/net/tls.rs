@@ -311,28 +311,27 @@ fn canonical_suite_name(name: &str) -> &str {
         .unwrap_or(name)
 }
 
+/// Returns the supported cipher suite that has this name.
+pub fn find_cipher_suite(name: &str) -> Option<rustls::SupportedCipherSuite> {
+    let mut supported = rustls::crypto::ring::ALL_CIPHER_SUITES.iter().copied();
+    supported.find(|suite| canonical_suite_name(&iana_name(suite)) == canonical_suite_name(name))
+}
+
 fn crypto_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, StoreError> {
+    let find = |name: &String| {
+        find_cipher_suite(name).ok_or_else(|| {
+            StoreError::Tls(format!(
+                "cipher suite {name:?} is unknown or insecure; supported suites: {}",
+                cipher_suites().join(", ")
+            ))
+        })
+    };
+    let requested = ciphers.iter().map(find).collect::<Result<Vec<_>, _>>()?;
     let mut provider = rustls::crypto::ring::default_provider();
-    if !ciphers.is_empty() {
-        let supported = cipher_suites();
-        if let Some(unknown) = ciphers.iter().find(|name| {
-            !supported
-                .iter()
-                .any(|k| canonical_suite_name(k) == canonical_suite_name(name))
-        }) {
-            return Err(StoreError::Tls(format!(
-                "cipher suite {unknown:?} is unknown or insecure; supported suites: {}",
-                supported.join(", ")
-            )));
-        }
-        let is_requested = |suite: &rustls::SupportedCipherSuite| {
-            ciphers
-                .iter()
-                .any(|name| canonical_suite_name(name) == canonical_suite_name(&iana_name(suite)))
-        };
+    if !requested.is_empty() {
         provider
             .cipher_suites
-            .retain(|suite| suite.tls13().is_some() || is_requested(suite));
+            .retain(|suite| suite.tls13().is_some() || requested.contains(suite));
     }
     Ok(Arc::new(provider))
 }

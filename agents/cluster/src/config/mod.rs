@@ -20,6 +20,7 @@ pub mod agent;
 mod authorization;
 pub mod check;
 pub mod file;
+mod hardening;
 mod history;
 mod kubelet;
 pub mod machine;

@@ -16,6 +16,7 @@ use kontiki_machinery::duration_flags::parse_duration;
 use kontiki_store::config::{Pem, StoreConfig};
 
 use super::authorization::{AuthorizationArgs, load_webhook_config};
+use super::hardening::HardeningArgs;
 use crate::host::files::read_file;
 
 const DEFAULT_OIDC_USERNAME_CLAIM: &str = "sub";
@@ -162,6 +163,9 @@ pub(crate) struct SecurityArgs {
     /// PodNodeSelector
     #[arg(long, help_heading = ADMISSION_HEADING, value_name = "FILE")]
     admission_control_config_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    hardening: HardeningArgs,
 
     /// CA certificate that signs approved CertificateSigningRequests. It must be the same on all
     /// servers, and must not be a CA that the store trusts
@@ -375,8 +379,10 @@ impl SecurityArgs {
             },
             audit: self.audit_settings()?,
             kubelet_insecure_tls: self.kubelet_insecure_tls,
+            tls12_suites: self.hardening.tls12_suites()?,
             encryption: self.encryption_provider_config.clone(),
         };
+        self.hardening.check(&settings.admission)?;
         Ok(SecurityConfig::open(settings).await?)
     }
 
