@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::pod;
-use crate::json::{ensure_map, list_mut, map_at, set_at, set_default, set_default_str, str_at};
+use crate::json::{ensure_map, list_mut, map_at, set_at, set_default, set_default_str};
 
 const TEMPLATE_PATH: &[&str] = &["spec", "template"];
 
@@ -125,8 +125,7 @@ pub fn default_job(obj: &mut Value) {
 }
 
 fn default_job_spec(obj: &mut Value, path: &[&str]) {
-    let template_path: Vec<&str> = path.iter().copied().chain(["template"]).collect();
-    pod::default_pod_template_spec(obj, &template_path);
+    default_job_template(obj, path);
     let policy_path: Vec<&str> = path.iter().copied().chain(["podFailurePolicy"]).collect();
     let has_failure_policy = crate::json::at(obj, &policy_path).is_object();
     let spec = ensure_map(obj, path);
@@ -155,18 +154,14 @@ fn default_job_spec(obj: &mut Value, path: &[&str]) {
             "TerminatingOrFailed"
         },
     );
-    if let Some(Value::Object(policy)) = spec.get_mut("podFailurePolicy") {
-        for rule in policy
-            .get_mut("rules")
-            .and_then(Value::as_array_mut)
-            .into_iter()
-            .flatten()
-        {
-            for condition in list_mut(rule, &["onPodConditions"]) {
-                if str_at(condition, &["status"]).is_empty() {
-                    set_at(condition, &["status"], json!("True"));
-                }
-            }
+}
+
+/// Sets the defaults that a Job shares with the job template of a CronJob.
+fn default_job_template(obj: &mut Value, path: &[&str]) {
+    pod::default_pod_template_spec(obj, &[path, &["template"]].concat());
+    for rule in list_mut(obj, &[path, &["podFailurePolicy", "rules"]].concat()) {
+        for condition in list_mut(rule, &["onPodConditions"]) {
+            set_default_str(ensure_map(condition, &[]), "status", "True");
         }
     }
 }
@@ -177,7 +172,6 @@ pub fn default_cron_job(obj: &mut Value) {
     set_default(spec, "suspend", false);
     set_default(spec, "successfulJobsHistoryLimit", 3);
     set_default(spec, "failedJobsHistoryLimit", 1);
-    // Only the pod template is defaulted here. The Job's own defaults are applied to each Job that
-    // is created from the job template.
-    pod::default_pod_template_spec(obj, &["spec", "jobTemplate", "spec", "template"]);
+    // The other defaults of a Job are applied to each Job that is created from the template.
+    default_job_template(obj, &["spec", "jobTemplate", "spec"]);
 }
