@@ -188,9 +188,15 @@ impl ResourceType {
             name_rule: self.strategy.name_rule,
             namespaced: self.namespaced,
             needs_finalizer_domain: !self.schema_name.is_empty()
+                && self.kind != "Event"
                 && !matches!(
                     &*self.group,
-                    "apiextensions.k8s.io" | "apiregistration.k8s.io"
+                    "admissionregistration.k8s.io"
+                        | "apiextensions.k8s.io"
+                        | "apiregistration.k8s.io"
+                        | "coordination.k8s.io"
+                        | "node.k8s.io"
+                        | "policy"
                 ),
         }
     }

@@ -19,7 +19,7 @@ pub struct MetaRules {
     pub name_rule: NameRule,
     pub namespaced: bool,
     /// Whether a finalizer needs a domain prefix. Upstream does not require one of custom
-    /// resources, CRDs and APIServices.
+    /// resources, nor of some built-in kinds.
     pub needs_finalizer_domain: bool,
 }
 
