@@ -183,7 +183,7 @@ fn validate_limit_ordering(
             );
         }
         if let (Some(min), Some(max)) = (&min, &max)
-            && ratio.as_f64() > max.as_f64() / min.as_f64()
+            && exceeds_quotient(ratio, max, min)
         {
             errors.invalid(
                 &path,
@@ -208,6 +208,11 @@ fn validate_limit_ordering(
             detail,
         );
     }
+}
+
+/// Returns whether `ratio > max / min`. It uses integers, because `0.3 / 0.1` is less than 3.
+fn exceeds_quotient(ratio: &Quantity, max: &Quantity, min: &Quantity) -> bool {
+    min.nanos().saturating_mul(ratio.milli_value().into()) > max.nanos().saturating_mul(1000)
 }
 
 /// Each quota scope and the standard resources that a quota with that scope can limit.

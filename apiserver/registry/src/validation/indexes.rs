@@ -15,6 +15,9 @@ pub enum IndexesError {
 
 /// Parses a list whose indexes must increase and stay below `completions`.
 pub fn parse(text: &str, completions: i64) -> Result<Vec<RangeInclusive<i64>>, IndexesError> {
+    if text.is_empty() {
+        return Ok(Vec::new());
+    }
     let parse_index = |s: &str| {
         s.parse::<i64>()
             .ok()

@@ -190,8 +190,7 @@ pub fn validate_pod_annotations(
     }
     if let Some(cost) = annotation_map.get(DELETION_COST_ANNOTATION) {
         let text = cost.as_str().unwrap_or("");
-        let is_canonical = !text.starts_with('+')
-            && (text == "0" || !text.trim_start_matches('-').starts_with('0'));
+        let is_canonical = text == "0" || !text.starts_with(['+', '0']);
         if !is_canonical || text.parse::<i32>().is_err() {
             errors.invalid(
                 &path.key(DELETION_COST_ANNOTATION),

@@ -349,8 +349,11 @@ fn validate_fibre_channel(source: &FieldValue<'_>, _: bool, errors: &mut Errors)
         ),
         _ => {}
     }
+    if target_wwns.list().is_empty() {
+        return;
+    }
     let lun = source.get("lun");
-    if !target_wwns.list().is_empty() && !lun.is_set() {
+    if !lun.is_set() {
         lun.required(errors, "lun is required if targetWWNs is specified");
     }
     lun.check_range(errors, 0, 255);

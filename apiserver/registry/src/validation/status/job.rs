@@ -187,11 +187,9 @@ fn validate_index_lists(job: &Value, errors: &mut Errors) {
     };
     let mut ranges = Vec::new();
     for (list, name) in [(&completed, "completedIndexes"), (&failed, "failedIndexes")] {
-        if !list.text().is_empty() {
-            match indexes::parse(list.text(), completions) {
-                Ok(parsed) => ranges.extend(parsed),
-                Err(detail) => list.invalid(errors, format!("error parsing {name}: {detail}")),
-            }
+        match indexes::parse(list.text(), completions) {
+            Ok(parsed) => ranges.extend(parsed),
+            Err(detail) => list.invalid(errors, format!("error parsing {name}: {detail}")),
         }
     }
     ranges.sort_by_key(|range| *range.start());
