@@ -287,9 +287,7 @@ fn add_ratcheted_errors(
     {
         let mut errors_in_old = Errors::default();
         check(old, &mut errors_in_old);
-        errors_in_new
-            .0
-            .retain(|error| !errors_in_old.0.contains(error));
+        errors_in_new.subtract(errors_in_old);
     }
     errors.0.append(&mut errors_in_new.0);
 }

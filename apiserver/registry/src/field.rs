@@ -54,6 +54,13 @@ impl Path {
         self.key(&i.to_string())
     }
 
+    /// Returns the parts of the path, without its list indexes.
+    fn without_indexes(&self) -> impl Iterator<Item = &str> {
+        self.0
+            .split(['[', ']'])
+            .filter(|part| part.parse::<usize>().is_err())
+    }
+
     /// Appends a path that is relative to this one.
     #[must_use]
     pub fn join(&self, relative: &Self) -> Self {
@@ -166,6 +173,13 @@ pub struct FieldError {
 }
 
 impl FieldError {
+    fn eq_ignoring_indexes(&self, other: &Self) -> bool {
+        self.reason == other.reason
+            && self.detail == other.detail
+            && self.value == other.value
+            && self.path.without_indexes().eq(other.path.without_indexes())
+    }
+
     /// Returns the message without the field path, as used in a Status cause.
     pub fn body(&self) -> String {
         let mut out = String::from(self.reason.label());
@@ -291,6 +305,17 @@ impl Errors {
     pub fn immutable(&mut self, path: &Path, new: &Value, old: &Value) {
         if !crate::json::semantic_eq(new, old) {
             self.invalid(path, excerpt(new), "field is immutable");
+        }
+    }
+
+    /// Removes one error for each error of `known`, even if its item has moved within a list.
+    pub(crate) fn subtract(&mut self, mut known: Self) {
+        // Exact matches go first, so that the remaining errors name the new items.
+        for is_same in [FieldError::eq, FieldError::eq_ignoring_indexes] {
+            self.0.retain(|error| {
+                let index = known.0.iter().position(|other| is_same(error, other));
+                index.map(|index| known.0.swap_remove(index)).is_none()
+            });
         }
     }
 

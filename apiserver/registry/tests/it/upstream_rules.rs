@@ -289,3 +289,24 @@ fn pod_of_an_invalid_stored_template_can_be_created_and_orphaned() {
     ]);
     updated(&created("v1", "Pod", pod), "/metadata/ownerReferences=");
 }
+
+#[test]
+fn stored_invalid_item_can_move_in_its_list_but_not_multiply() {
+    let services = Registry::builtin().resource("", "v1", "services").unwrap();
+    let mut stored = load_balancer();
+    stored["spec"]["externalIPs"] = json!(["192.0.2.1", "192.0.2.02"]);
+    for (addresses, is_accepted) in [
+        (json!(["192.0.2.02"]), true),
+        (json!(["192.0.2.3", "192.0.2.1", "192.0.2.02"]), true),
+        (json!(["192.0.2.02", "192.0.2.02"]), false),
+        (json!(["192.0.2.1", "192.0.2.03"]), false),
+    ] {
+        let mut sent = stored.clone();
+        sent["spec"]["externalIPs"] = addresses.clone();
+        assert_eq!(
+            update(&services, &stored, sent).is_ok(),
+            is_accepted,
+            "{addresses}"
+        );
+    }
+}
