@@ -23,6 +23,7 @@ pub fn validate_non_special_ip(field: &FieldValue<'_>, errors: &mut Errors) {
     let Ok(ip) = text.parse::<IpAddr>() else {
         return field.invalid(errors, "must be a valid IP address");
     };
+    let ip = ip.to_canonical();
     if ip.is_unspecified() {
         field.invalid(errors, format!("may not be unspecified ({text})"));
     } else if ip.is_loopback() {
@@ -53,7 +54,7 @@ fn is_link_local(ip: &IpAddr) -> bool {
 fn is_link_local_multicast(ip: &IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.octets()[..3] == [224, 0, 0],
-        IpAddr::V6(ip) => ip.segments()[0] == 0xff02,
+        IpAddr::V6(ip) => ip.segments()[0] & 0xff0f == 0xff02,
     }
 }
 
