@@ -111,3 +111,30 @@ pub(super) fn int_literal(expr: &IdedExpr) -> Option<i64> {
 pub(super) fn is_mutation_type(name: &str) -> bool {
     name == "JSONPatch" || name == "Object" || name.starts_with("Object.")
 }
+
+pub(super) fn is_variable(expr: &IdedExpr, name: &str) -> bool {
+    matches!(&expr.expr, Expr::Ident(ident) if ident == name)
+}
+
+/// Returns `root` and its descendants, except where a comprehension shadows the variable `name`.
+pub(super) fn in_scope_of<'a>(
+    root: &'a IdedExpr,
+    name: &str,
+) -> impl Iterator<Item = &'a IdedExpr> {
+    let mut pending = vec![root];
+    std::iter::from_fn(move || {
+        let expr = pending.pop()?;
+        match &expr.expr {
+            Expr::Comprehension(comprehension)
+                if comprehension.iter_var == name
+                    || comprehension.accu_var == name
+                    || comprehension.iter_var2.as_deref() == Some(name) =>
+            {
+                pending.push(&comprehension.iter_range);
+                pending.push(&comprehension.accu_init);
+            }
+            _ => pending.extend(children(expr)),
+        }
+        Some(expr)
+    })
+}

@@ -220,23 +220,15 @@ impl Program {
     /// Returns whether the expression refers to the variable `name`. A comprehension variable that
     /// shadows it does not count.
     pub fn uses_variable(&self, name: &str) -> bool {
-        fn references(expr: &IdedExpr, name: &str) -> bool {
-            match &expr.expr {
-                Expr::Ident(ident) => ident == name,
-                Expr::Comprehension(comprehension)
-                    if comprehension.iter_var == name
-                        || comprehension.accu_var == name
-                        || comprehension.iter_var2.as_deref() == Some(name) =>
-                {
-                    references(&comprehension.iter_range, name)
-                        || references(&comprehension.accu_init, name)
-                }
-                _ => ast::children(expr)
-                    .into_iter()
-                    .any(|child| references(child, name)),
-            }
-        }
-        references(&self.expr, name)
+        ast::in_scope_of(&self.expr, name).any(|expr| ast::is_variable(expr, name))
+    }
+
+    /// Returns the fields that the expression selects directly from the variable `name`.
+    pub(crate) fn selected_fields<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        ast::in_scope_of(&self.expr, name).filter_map(move |expr| match &expr.expr {
+            Expr::Select(select) if ast::is_variable(&select.operand, name) => Some(&*select.field),
+            _ => None,
+        })
     }
 
     /// Evaluates the expression with the given variable bindings.

@@ -434,6 +434,39 @@ fn validate_admission_policy(object: &Value, errors: &mut Errors) {
         }
         validate_cel_expression(&variable.get("expression"), &variables, &[], errors);
     }
+    validate_variable_references(&spec, errors);
+}
+
+/// Checks that each of `spec.variables` is defined before its use, in the order of evaluation.
+fn validate_variable_references(spec: &FieldValue<'_>, errors: &mut Errors) {
+    let mut defined = BTreeSet::new();
+    for (list, path) in [
+        ("matchConditions", "expression"),
+        ("variables", "expression"),
+        ("validations", "expression"),
+        ("validations", "messageExpression"),
+        ("auditAnnotations", "valueExpression"),
+        ("mutations", "applyConfiguration.expression"),
+        ("mutations", "jsonPatch.expression"),
+    ] {
+        for item in spec.get(list).items() {
+            let expression = path
+                .split('.')
+                .fold(item.clone(), |parent, field| parent.get(field));
+            if expression.text().contains("variables")
+                && let Ok(program) = Program::new(expression.text())
+                && let Some(name) = program
+                    .selected_fields("variables")
+                    .find(|name| !defined.contains(*name))
+            {
+                let detail = format!("compilation failed: variables.{name} is not defined here");
+                expression.invalid(errors, detail);
+            }
+            if list == "variables" {
+                defined.insert(item.get("name").text());
+            }
+        }
+    }
 }
 
 const SUPPORTED_REASONS: &[&str] = &[
