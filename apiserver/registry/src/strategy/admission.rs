@@ -512,6 +512,9 @@ fn validate_validations(spec: &FieldValue<'_>, variables: &[&str], errors: &mut 
     for annotation in audit_annotations.items() {
         let key = annotation.get("key");
         key.check_required_format(errors, names::qualified_name);
+        if key.text().contains('/') {
+            key.invalid(errors, "must not have a prefix: the policy's name is added");
+        }
         if !seen.insert(key.text()) {
             key.duplicate(errors);
         }
@@ -574,6 +577,7 @@ fn validate_policy_binding(object: &Value, errors: &mut Errors) {
     let param_ref = spec.get("paramRef");
     if param_ref.is_set() {
         let name = param_ref.get("name");
+        name.check_format(errors, |name| names::path_segment(name, false));
         let selector = param_ref.get("selector");
         let not_found_action = param_ref.get("parameterNotFoundAction");
         match (name.text().is_empty(), selector.is_set()) {

@@ -162,6 +162,8 @@ fn validate_json_key(obj: &Value, key: &str, errors: &mut Errors) {
                 .unwrap_or_default();
             if let Err(detail) = serde_json::from_slice::<serde::de::IgnoredAny>(&bytes) {
                 errors.invalid(&path, "<secret contents redacted>", detail.to_string());
+            } else if !matches!(bytes.trim_ascii(), [b'{', ..] | b"null") {
+                errors.invalid(&path, "<secret contents redacted>", "must be a JSON object");
             }
         }
     }

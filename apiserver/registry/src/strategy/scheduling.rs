@@ -109,11 +109,13 @@ pub const RUNTIME_CLASS: Strategy = Strategy {
             scheduling.path.child("tolerations").child("tolerations"),
         );
         affinity::validate_tolerations(&tolerations, errors);
-        tolerations
-            .items()
-            .enumerate()
-            .filter(|(i, toleration)| tolerations.list()[..*i].contains(toleration.value))
-            .for_each(|(_, toleration)| toleration.duplicate(errors));
+        let mut seen = BTreeSet::new();
+        for toleration in tolerations.items() {
+            let identity = ["key", "operator", "value", "effect"].map(|f| toleration.get(f).text());
+            if !seen.insert(identity) {
+                toleration.duplicate(errors);
+            }
+        }
     },
     validate_update: |new, old, errors| {
         errors.immutable(&Path::new("handler"), &new["handler"], &old["handler"])

@@ -129,7 +129,8 @@ pub const VOLUME_ATTACHMENT: Strategy = Strategy {
 
 pub const VOLUME_ATTRIBUTES_CLASS: Strategy = Strategy {
     validate: |class, errors| {
-        FieldValue::from_field(class, "driverName").check_required(errors);
+        FieldValue::from_field(class, "driverName")
+            .check_required_format(errors, |name| names::qualified_name(&name.to_lowercase()));
         let parameters = FieldValue::from_field(class, "parameters");
         if is_semantically_empty(parameters.value) {
             parameters.required(errors, "must contain at least one key/value pair");

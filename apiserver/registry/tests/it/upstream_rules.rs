@@ -310,3 +310,16 @@ fn stored_invalid_item_can_move_in_its_list_but_not_multiply() {
         );
     }
 }
+
+#[test]
+fn ephemeral_volume_needs_a_valid_pvc_name() {
+    let pods = Registry::builtin().resource("", "v1", "pods").unwrap();
+    let pvc = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": 1}}});
+    for (length, is_accepted) in [(251, true), (252, false)] {
+        let pod = json!({"metadata": {"name": "p".repeat(length)}, "spec": {
+            "containers": [{"name": "c", "image": "i"}],
+            "volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": pvc}}}],
+        }});
+        assert_eq!(create(&pods, pod).is_ok(), is_accepted);
+    }
+}

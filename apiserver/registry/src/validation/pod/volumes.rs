@@ -31,6 +31,8 @@ use super::paths::{
     validate_local_descending_path, validate_local_non_reserved_path, validate_no_backsteps,
 };
 
+const MAX_PVC_NAME_BYTES: usize = 253;
+
 /// Every volume source in validation order, as (field name, scope, required string fields, further
 /// checks).
 const VOLUME_SOURCES: &[(&str, SourceScope, &[&str], SourceValidator)] = &[
@@ -151,6 +153,11 @@ pub fn validate_volumes<'a>(
         validate_volume_source(&volume, false, errors);
         let name = volume.get("name");
         name.check_required_format(errors, names::dns1123_label);
+        if volume.get("ephemeral").is_set()
+            && owner.pod_name.len() + "-".len() + name.text().len() > MAX_PVC_NAME_BYTES
+        {
+            name.invalid(errors, "is too long for the name of the PVC, POD-VOLUME");
+        }
         if valid.contains_key(name.text()) {
             name.duplicate(errors);
         }
