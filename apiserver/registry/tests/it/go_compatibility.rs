@@ -7,10 +7,11 @@ use kontiki_base::object::Gvk;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::{format, pattern};
+use kontiki_registry::structural::StructuralSchema;
 use kontiki_registry::{patch, protobuf};
 use serde_json::{Value, json};
 
-use crate::validation_cases::{apply_change, create, update};
+use crate::validation_cases::{apply_change, create, update, update_status};
 
 /// The fields that Kubernetes adds to [`pod_spec`], and earlier versions of Kontiki did not store.
 const IMPLIED: [(&str, &str); 5] = [
@@ -265,4 +266,19 @@ fn uris_are_parsed_as_in_go() {
     let refused = valid.split(' ').filter(|text| !is_uri(text));
     let wrong = Vec::from_iter(refused.chain(invalid.split(' ').filter(is_uri)));
     assert!(wrong.is_empty(), "{wrong:?}");
+}
+
+#[test]
+fn custom_resource_has_a_status_only_after_a_client_wrote_one() {
+    let schema = json!({"type": "object", "properties": {"status": {"type": "object"}}});
+    let things = ResourceType {
+        group: "example.com".into(),
+        strategy: &kontiki_registry::strategy::CUSTOM_RESOURCE_STRATEGY,
+        custom_schema: Some(Arc::new(StructuralSchema::new(&schema))),
+        ..ResourceType::clone(&workload("Job").0)
+    };
+    let stored = create(&things, json!({"metadata": {"name": "a"}, "status": {}})).unwrap();
+    assert_eq!(stored.get("status"), None);
+    let written = update_status(&things, &stored, "/status={}").unwrap();
+    assert_eq!(written["status"], json!({}));
 }

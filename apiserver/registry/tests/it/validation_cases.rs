@@ -136,7 +136,11 @@ pub(crate) fn update(
     Ok(object)
 }
 
-fn update_status(resource_type: &ResourceType, old: &Value, steps: &str) -> Result<Value, Status> {
+pub(crate) fn update_status(
+    resource_type: &ResourceType,
+    old: &Value,
+    steps: &str,
+) -> Result<Value, Status> {
     let mut body = old.clone();
     steps
         .split(" ; ")
