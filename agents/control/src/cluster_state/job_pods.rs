@@ -16,7 +16,7 @@ use crate::store::Store;
 /// The finalizer of a pod that its Job has not counted yet.
 pub(crate) const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 /// The backoff reaches its maximum after this many failures.
-const MAX_FAILURES: usize = 7;
+pub(crate) const MAX_FAILURES: usize = 7;
 
 /// When pods finished, in milliseconds since the epoch.
 #[derive(Clone, Debug, Default)]

@@ -7,11 +7,16 @@
 use kontiki_base::env::WallMs;
 
 use super::context::JobContext;
+use crate::cluster_state::job_pods::MAX_FAILURES;
 use crate::controllers::input::Input;
 use crate::meta;
 
 const INITIAL_BACKOFF_MS: i64 = 10_000;
 const MAX_BACKOFF_MS: i64 = 600_000;
+const _: () = assert!(
+    INITIAL_BACKOFF_MS << (MAX_FAILURES - 1) >= MAX_BACKOFF_MS,
+    "MAX_FAILURES is too low for the backoff to reach its maximum"
+);
 
 /// Returns the time until a pod may be created, given the number of consecutive failures and the
 /// time of the last one.
