@@ -207,3 +207,18 @@ fn resync_changes_nothing_after_random_changes() {
         }
     }
 }
+
+#[test]
+fn quota_that_waits_for_a_finalizer_is_still_released() {
+    let mut c = Cluster::new(1);
+    c.apply(manifest(Kind::Pod, "p", json!({})));
+    let mut quota = manifest(Kind::ResourceQuota, "q", json!({ "hard": { "pods": "1" } }));
+    quota["metadata"]["finalizers"] = json!(["a/b"]);
+    c.apply(quota);
+    c.settle_now();
+    c.delete(Kind::ResourceQuota, &ObjectKey::new("d", "q"), None, None);
+    c.remove_object(Kind::Pod, &ObjectKey::new("d", "p"));
+    c.settle_now();
+    let status = &c.get(Kind::ResourceQuota, "q").unwrap()["status"];
+    assert_eq!(status["used"]["pods"], "0");
+}

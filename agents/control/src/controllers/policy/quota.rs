@@ -147,12 +147,7 @@ fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
 
 pub fn reconcile(input: &Input<'_>) -> Plan {
     let mut plan = Plan::empty();
-    let Some(quota) = input
-        .state
-        .quotas
-        .get(input.key)
-        .filter(|quota| !meta::is_deleting(&quota.metadata))
-    else {
+    let Some(quota) = input.state.quotas.get(input.key) else {
         return plan;
     };
     if !is_cache_current(input.state, quota) {
