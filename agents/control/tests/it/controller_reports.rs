@@ -2,6 +2,7 @@
 
 use kontiki_base::object::ObjectKey;
 use kontiki_control::Kind;
+use kontiki_control::controllers::workload::statefulset;
 use serde_json::{Value, json};
 
 use crate::common::{Cluster, manifest, workload};
@@ -92,4 +93,19 @@ fn namespace_conditions_keep_their_positions() {
     c.settle_now();
     let condition = &c.get(Kind::Namespace, "d").unwrap()["status"]["conditions"][0];
     assert_eq!([&condition["type"], &condition["status"]], [first, "True"]);
+}
+
+#[test]
+fn statefulset_reports_one_conflicting_controller_per_reconcile() {
+    let mut c = Cluster::new(1);
+    let owner = json!({"apiVersion": "reports.test/v1", "kind": "Db", "controller": true});
+    let metadata = json!({"name": "data", "ownerReferences": [owner]});
+    let spec = json!({
+        "volumeClaimTemplates": [{"metadata": metadata, "spec": {}}],
+        "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete"},
+    });
+    c.apply(workload(Kind::StatefulSet, spec));
+    assert_event(&mut c, "ConflictingController");
+    let plan = c.run_controller(&statefulset::CONTROLLER, &ObjectKey::new("d", "web"));
+    assert_eq!(plan.actions.len(), 1);
 }

@@ -137,6 +137,19 @@ fn has_stale_owner(
     })
 }
 
+/// Reports only the first such PVC of a plan, because every change of a pod causes a reconcile.
+fn report_conflicting_controller(ctx: &StatefulSetContext<'_>, pvc: &ObjectMeta, plan: &mut Plan) {
+    const REASON: &str = "ConflictingController";
+    let is_report = |action: &Action| matches!(action, Action::Event { reason: REASON, .. });
+    if !plan.actions.iter().any(is_report) {
+        let message = format!(
+            "The retention policy does not apply to PVC {}, which has another controller",
+            meta::name(pvc)
+        );
+        plan.push(ctx.event(EventType::Warning, REASON, message));
+    }
+}
+
 /// Updates the owner references of a pod's PVCs to match the retention policy.
 pub(super) fn sync_owner_refs(
     ctx: &StatefulSetContext<'_>,
@@ -168,11 +181,7 @@ pub(super) fn sync_owner_refs(
         let desired_ref = match retention_policy_deletes(ctx) {
             (false, false) => None,
             _ if owners.iter().any(|o| o.controller == Some(true)) => {
-                let message = format!(
-                    "The retention policy does not apply to PVC {}, which has another controller",
-                    meta::name(pvc)
-                );
-                plan.push(ctx.event(EventType::Warning, "ConflictingController", message));
+                report_conflicting_controller(ctx, pvc, plan);
                 None
             }
             (_, true) if !ctx.ordinals().contains(&ordinal) => {
