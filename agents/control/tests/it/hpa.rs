@@ -554,3 +554,11 @@ fn memory_usage_is_reported_in_whole_bytes_with_binary_suffixes() {
         assert_eq!(status["resource"]["current"]["averageValue"], expected);
     }
 }
+
+#[test]
+fn hpa_without_a_recommendation_reports_only_that_it_read_the_scale() {
+    let decision = hpa::Decision::failed(3, Failure::new("FailedGetPodsMetric", ""));
+    let autoscaler = HorizontalPodAutoscaler::default();
+    let status = hpa::compute_status(&autoscaler, &Default::default(), &decision, None, NOW);
+    assert_eq!(json!(status.conditions)[0]["reason"], "SucceededGetScale");
+}

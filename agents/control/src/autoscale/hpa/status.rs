@@ -90,6 +90,12 @@ pub fn compute_status(
             &format!("{constraint:?}"),
             constraint.message(),
         ),
+        None if decision.wanted.is_none() => update(
+            "AbleToScale",
+            true,
+            "SucceededGetScale",
+            "the target's scale is readable",
+        ),
         None => update(
             "AbleToScale",
             true,
