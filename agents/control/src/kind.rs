@@ -257,6 +257,18 @@ impl Kind {
         builtin.or_else(|| lookup(&lock_registry().by_kind, group, kind_name))
     }
 
+    /// Like [`Self::from_gvk`], but also accepts a kind name in lowercase, as Kubernetes does in the
+    /// object references of an autoscaler.
+    pub fn from_target_ref(api_version: &str, kind_name: &str) -> Option<Kind> {
+        Self::from_gvk(api_version, kind_name).or_else(|| {
+            let custom: Vec<&str> = lock_registry().by_kind.keys().map(|key| key.1).collect();
+            let names = Kind::ALL.iter().map(|kind| kind.name()).chain(custom);
+            names
+                .filter(|name| name.to_ascii_lowercase() == kind_name)
+                .find_map(|name| Self::from_gvk(api_version, name))
+        })
+    }
+
     /// Looks up a kind by API group and plural resource name. Returns `None` if it is neither built
     /// in nor registered.
     pub fn from_resource(group: &str, plural: &str) -> Option<Kind> {
