@@ -1,11 +1,13 @@
 //! The input of a reconcile.
 
+use std::collections::BTreeSet;
+
 use kontiki_base::Code;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 
 use crate::cluster_state::ClusterState;
-use crate::plan::Verb;
+use crate::plan::{Action, Plan, Verb};
 
 /// A non-transient failure of a key's previous plan, which the controller may report to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,4 +54,35 @@ pub struct Input<'a> {
     pub now: WallMs,
     /// The failure of this key's previous plan, if it failed.
     pub failure: Option<&'a PlanFailure>,
+}
+
+impl Input<'_> {
+    /// Lets a workload's plan continue past failures if its last plan stopped at a refused deletion
+    /// or patch. One object that a policy protects would otherwise block all others for good.
+    pub(crate) fn continue_past_refusal(&self, plan: &mut Plan) {
+        let was_refused = self.failure.is_some_and(|failure| {
+            matches!(failure.verb, Verb::Delete | Verb::Patch)
+                && matches!(
+                    failure.code,
+                    Code::Forbidden | Code::Invalid | Code::BadRequest
+                )
+        });
+        plan.independent = was_refused && !depends_on_order(plan);
+    }
+}
+
+/// A status update or an adoption must succeed before the other writes, and so must the first of
+/// two writes to one object.
+fn depends_on_order(plan: &Plan) -> bool {
+    let mut targets = BTreeSet::new();
+    plan.actions.iter().any(|action| match action {
+        Action::Create { .. } | Action::Event { .. } => false,
+        Action::Patch {
+            key, preconditions, ..
+        }
+        | Action::Delete {
+            key, preconditions, ..
+        } => !preconditions.is_empty() || !targets.insert(key),
+        Action::Update { .. } | Action::DeleteCollection { .. } | Action::Bind { .. } => true,
+    })
 }

@@ -29,6 +29,7 @@ mod network;
 mod preemption;
 mod proxy;
 mod quotas;
+mod refused_writes;
 mod resource_claims;
 mod resync;
 mod scheduling;

@@ -96,6 +96,7 @@ pub(super) fn reconcile(
         plan.push(event(owner, EventType::Warning, reason, message));
     }
     plan.actions.extend(pod_actions);
+    input.continue_past_refusal(&mut plan);
     plan
 }
 

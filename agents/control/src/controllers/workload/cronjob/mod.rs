@@ -23,7 +23,7 @@ use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, Plan, Regarding};
+use crate::plan::{Action, EventType, Plan, Regarding, Verb};
 
 /// More missed start times than this cause a `TooManyMissedTimes` warning.
 const MAX_MISSED_SCHEDULES: usize = 100;
@@ -149,7 +149,9 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     } else {
         None
     };
-    let mut jobs_to_delete = if is_live {
+    // Old Jobs are deleted first to free their quota, unless that keeps a run from starting.
+    let delays_run = run.is_some() && input.failure.is_some_and(|f| f.verb == Verb::Delete);
+    let mut jobs_to_delete = if is_live && !delays_run {
         jobs::beyond_history_limit(spec, &jobs)
     } else {
         Vec::new()
@@ -188,6 +190,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             "SuccessfulCreate",
             format!("Created job {}", meta::name(&job.metadata)),
         ));
+    } else {
+        input.continue_past_refusal(&mut plan);
     }
     flush_events(cron_job, &mut events, &mut plan);
     plan

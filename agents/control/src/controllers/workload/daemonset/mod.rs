@@ -184,5 +184,6 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         &mut plan,
     );
     revisions::truncate_history(&history.duplicates, Some(0), is_in_use, &mut plan);
+    input.continue_past_refusal(&mut plan);
     plan
 }

@@ -144,6 +144,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     } else if !meta::is_deleting(&job.metadata) {
         pods::manage(&ctx, &progress, input, &mut plan);
     }
+    input.continue_past_refusal(&mut plan);
     plan
 }
 
