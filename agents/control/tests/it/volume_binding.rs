@@ -2,7 +2,7 @@
 
 use kontiki_base::object::ObjectKey;
 use kontiki_control::controllers::input::{Input, PlanFailure};
-use kontiki_control::controllers::storage::{binder, ephemeral, reclaim};
+use kontiki_control::controllers::storage::{attach_detach, binder, ephemeral, reclaim};
 use kontiki_control::plan::Action;
 use kontiki_control::{Kind, meta};
 use serde_json::{Value, json};
@@ -430,4 +430,49 @@ fn pvc_learns_why_its_volume_cannot_be_provisioned() {
         &json!({"provisioner": "kubernetes.io/rbd"}),
     );
     assert!(count_events(&c, "ProvisioningFailed: in-tree provisioner") > 0);
+}
+
+fn report_volume_in_use(c: &mut Cluster, ready: &str) {
+    let since = meta::rfc3339(c.now);
+    let status = json!({
+        "conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": since}],
+        "volumesInUse": ["kubernetes.io/csi/d.example.com^v"],
+    });
+    c.patch(Kind::Node, "n0", json!({"status": status}));
+}
+
+/// Runs only the attach/detach controller, so that no other one deletes pods.
+fn is_attached_after(c: &mut Cluster, seconds: i64) -> bool {
+    for elapsed in [0, seconds] {
+        c.now.0 += elapsed * 1_000;
+        let key = ObjectKey::new("", "d.example.com^v");
+        for action in c.run_controller(&attach_detach::CONTROLLER, &key).actions {
+            assert!(c.execute(&action), "{action:?}");
+        }
+    }
+    !attachments(c).is_empty()
+}
+
+#[test]
+fn forced_detach_waits_six_minutes_after_the_last_pod() {
+    for interruption in ["pod returns", "node returns", "clock is set back"] {
+        let mut c = Cluster::new(1);
+        use_csi_volume(&mut c, "v");
+        let pod = c.get(Kind::Pod, "v").unwrap().clone();
+        report_volume_in_use(&mut c, "Unknown");
+        assert!(is_attached_after(&mut c, 3_600));
+        c.remove_object(Kind::Pod, &ObjectKey::new("d", "v"));
+        assert!(is_attached_after(&mut c, 359));
+
+        match interruption {
+            "pod returns" => c.apply(pod),
+            "node returns" => report_volume_in_use(&mut c, "True"),
+            _ => c.now.0 -= 86_400_000,
+        }
+        assert!(is_attached_after(&mut c, 0));
+        c.remove_object(Kind::Pod, &ObjectKey::new("d", "v"));
+        report_volume_in_use(&mut c, "Unknown");
+        assert!(is_attached_after(&mut c, 359), "{interruption}");
+        assert!(!is_attached_after(&mut c, 1), "{interruption}");
+    }
 }

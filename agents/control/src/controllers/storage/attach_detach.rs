@@ -9,8 +9,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
+use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::hash::fnv64;
 use serde_json::json;
@@ -49,8 +51,7 @@ const MULTI_ATTACH_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long an attacher may stay silent before the pods get an event.
 const ATTACH_TIMEOUT_MS: i64 = 120_000;
 
-/// How long to wait for a node that is not ready before its volumes are force-detached, as in
-/// Kubernetes.
+/// How long a node that is not ready may hold a volume that no pod needs.
 const FORCE_DETACH_TIMEOUT_MS: i64 = 360_000;
 
 /// Node annotation: the node agent lists its volumes in `status.volumesInUse`, and unmounts the
@@ -62,6 +63,8 @@ pub const UPSTREAM_NAMES_ANNOTATION: &str = "csi.kontiki.dev/upstream-attachment
 /// VolumeAttachment annotation: every pod that uses the volume has a failover lease. The node stops
 /// such pods when it is partitioned, so their objects outlive their containers.
 const FENCED_ANNOTATION: &str = "csi.kontiki.dev/fenced";
+/// VolumeAttachment annotation: the start of [`FORCE_DETACH_TIMEOUT_MS`], in RFC 3339 format.
+const DETACH_REQUESTED_ANNOTATION: &str = "csi.kontiki.dev/detach-requested-at";
 
 /// Returns the name of a volume in a node's `status.volumesInUse`.
 pub fn unique_volume_name(driver: &str, handle: &str) -> String {
@@ -403,14 +406,12 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
             plan.push(delete_attachment(attachment));
         } else if pods.is_empty() {
             detach(input, pv_name, attachment, plan);
-        } else if meta::annotation(&attachment.metadata, FENCED_ANNOTATION) != fenced {
-            let patch = json!({ "metadata": { "annotations": { FENCED_ANNOTATION: fenced } } });
-            plan.push(patch_if_unchanged(
-                Kind::VolumeAttachment,
-                &attachment.metadata,
-                patch,
-                Vec::new(),
-            ));
+        } else {
+            let annotations = [
+                (FENCED_ANNOTATION, fenced),
+                (DETACH_REQUESTED_ANNOTATION, None),
+            ];
+            annotate(attachment, &annotations, plan);
         }
     }
     if pods.is_empty() || !is_required {
@@ -517,24 +518,50 @@ fn detach(input: &Input<'_>, pv_name: &str, attachment: &VolumeAttachment, plan:
         .filter(|node| source.is_some_and(|source| is_in_use(node, source)));
     if let Some(node) = node_using_volume.filter(|node| !is_out_of_service(node)) {
         if meta::is_node_ready(node) {
-            return;
+            return annotate(attachment, &[(DETACH_REQUESTED_ANNOTATION, None)], plan);
         }
-        let ready = node
-            .status
-            .iter()
-            .flat_map(|s| s.conditions.iter().flatten())
-            .find(|c| c.type_ == "Ready");
-        let not_ready_since = ready
-            .and_then(|c| c.last_transition_time.as_ref())
-            .map_or(0, meta::millis);
-        if let Ok(remaining_ms @ 1..) =
-            u64::try_from(not_ready_since + FORCE_DETACH_TIMEOUT_MS - input.now.0)
-            && meta::annotation(&attachment.metadata, FENCED_ANNOTATION).is_none()
-        {
-            return plan.requeue_after(Duration::from_millis(remaining_ms));
+        if meta::annotation(&attachment.metadata, FENCED_ANNOTATION).is_none() {
+            return detach_after_timeout(attachment, input.now, plan);
         }
     }
     plan.push(delete_attachment(attachment));
+}
+
+/// Starts the timeout of a forced detach, or deletes the attachment once it has expired. A start
+/// that was taken from a clock that was ahead is replaced.
+fn detach_after_timeout(attachment: &VolumeAttachment, now: WallMs, plan: &mut Plan) {
+    let requested_ms = meta::annotation(&attachment.metadata, DETACH_REQUESTED_ANNOTATION)
+        .and_then(|time| time.parse().ok())
+        .map(Timestamp::as_millisecond)
+        .filter(|time| *time <= now.0);
+    let Some(requested_ms) = requested_ms else {
+        let time = meta::rfc3339(now);
+        return annotate(
+            attachment,
+            &[(DETACH_REQUESTED_ANNOTATION, Some(&time))],
+            plan,
+        );
+    };
+    match u64::try_from(requested_ms + FORCE_DETACH_TIMEOUT_MS - now.0) {
+        Ok(remaining_ms @ 1..) => plan.requeue_after(Duration::from_millis(remaining_ms)),
+        _ => plan.push(delete_attachment(attachment)),
+    }
+}
+
+/// Writes the annotations that differ. `None` removes an annotation.
+fn annotate(attachment: &VolumeAttachment, annotations: &[(&str, Option<&str>)], plan: &mut Plan) {
+    let metadata = &attachment.metadata;
+    let mut changed = BTreeMap::from_iter(annotations.iter().copied());
+    changed.retain(|key, value| meta::annotation(metadata, key) != *value);
+    if !changed.is_empty() {
+        let patch = json!({ "metadata": { "annotations": changed } });
+        plan.push(patch_if_unchanged(
+            Kind::VolumeAttachment,
+            metadata,
+            patch,
+            Vec::new(),
+        ));
+    }
 }
 
 fn delete_attachment(attachment: &VolumeAttachment) -> Action {
