@@ -476,3 +476,49 @@ fn forced_detach_waits_six_minutes_after_the_last_pod() {
         assert!(!is_attached_after(&mut c, 1), "{interruption}");
     }
 }
+
+#[test]
+fn volume_of_a_finished_pod_is_not_attached_to_its_deleted_node() {
+    let mut c = Cluster::new(1);
+    let metadata = json!({"annotations": {attach_detach::MANAGED_ATTACH_ANNOTATION: "true"}});
+    c.patch(Kind::Node, "n0", json!({"metadata": metadata}));
+    use_csi_volume(&mut c, "v");
+    c.patch(Kind::Pod, "v", json!({"status": {"phase": "Succeeded"}}));
+    c.remove_object(Kind::Node, &ObjectKey::new("", "n0"));
+    assert!(!is_attached_after(&mut c, 0));
+}
+
+#[test]
+fn volume_is_attached_only_once_its_node_exists() {
+    let mut c = Cluster::new(1);
+    let node = c.get(Kind::Node, "n0").unwrap().clone();
+    c.remove_object(Kind::Node, &ObjectKey::new("", "n0"));
+    use_csi_volume(&mut c, "v");
+    assert!(attachments(&c).is_empty());
+    apply(&mut c, node);
+    assert_eq!(attachments(&c).len(), 1);
+}
+
+fn pod_on_other_node(pvc_name: &str) -> Value {
+    let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": pvc_name}});
+    let spec = json!({"nodeName": "n1", "containers": [], "volumes": [volume]});
+    manifest(Kind::Pod, "second", spec)
+}
+
+#[test]
+fn misbound_pvc_does_not_attach_the_pv_of_another() {
+    let mut c = Cluster::new(1);
+    use_csi_volume(&mut c, "v");
+    c.remove_object(Kind::Pod, &ObjectKey::new("d", "v"));
+    let copy = json!({
+        "metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+        "spec": {"volumeName": "v"},
+    });
+    apply(&mut c, new_pvc("c", copy));
+    apply(&mut c, pod_on_other_node("c"));
+    assert!(attachments(&c).is_empty());
+
+    let reference = json!({"name": "c", "uid": pvc(&c)["metadata"]["uid"]});
+    edit(&mut c, PV, "v", &json!({"spec": {"claimRef": reference}}));
+    assert_eq!(attachments(&c).len(), 1);
+}

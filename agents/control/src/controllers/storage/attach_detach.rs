@@ -20,9 +20,10 @@ use sha2::{Digest as _, Sha256};
 
 use super::pod_pvcs;
 use super::pv_helpers::{
-    claim_ref, claim_ref_key, csi_source, event_action, is_bound, patch_if_unchanged, volume_name,
+    claim_ref, claim_ref_key, csi_source, event_action, is_bound, is_reserved_for,
+    patch_if_unchanged, volume_name,
 };
-use crate::cluster_state::{ClusterState, Delta, OldNew};
+use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::failover::FailoverLease;
@@ -276,13 +277,11 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 enqueue_pvc_users(state, &claim_ref_key(pvc), enqueue);
             }
         }
-        // The informer may deliver a PV after the PVC that is bound to it.
-        Delta::PersistentVolume(OldNew {
-            old: None,
-            new: Some(pv),
-        }) if csi_source(pv).is_some() => {
-            claim_ref(pv)
-                .into_iter()
+        // The informer may deliver a PV's binding after the PVC's.
+        Delta::PersistentVolume(pair) if pair.changed(|pv| claim_ref(pv).cloned()) => {
+            pair.new
+                .iter()
+                .filter_map(|pv| claim_ref(pv))
                 .for_each(|pvc| enqueue_pvc_users(state, &claim_ref_key(pvc), enqueue));
         }
         Delta::Node(pair)
@@ -296,8 +295,14 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             }) =>
         {
             let name = pair.latest().map(|node| meta::name(&node.metadata));
-            attachments_on_node(state, name.unwrap_or_default())
+            let name = name.unwrap_or_default();
+            attachments_on_node(state, name)
                 .for_each(|attachment| enqueue_attachment(state, attachment, enqueue));
+            if pair.old.is_none() {
+                state
+                    .pods_on_node(name)
+                    .for_each(|pod| enqueue_pod_volumes(state, pod, enqueue));
+            }
         }
         Delta::CSIDriver(pair) if pair.changed(|driver| driver.spec.attach_required) => {
             enqueue_all(state, enqueue)
@@ -379,24 +384,36 @@ fn nodes_to_reconcile<'a>(
     nodes
 }
 
+/// Returns the pods for which the volume of a PV must stay attached to a node.
+fn pods_needing_volume<'a>(state: &'a ClusterState, node: &'a str, pv_name: &str) -> Vec<&'a Pod> {
+    let keeps_terminal_pods_mounted = state
+        .node(node)
+        .is_some_and(|node| meta::annotation(&node.metadata, MANAGED_ATTACH_ANNOTATION).is_none());
+    state
+        .pods_on_node(node)
+        .filter(|pod| keeps_terminal_pods_mounted || !meta::is_terminal(pod))
+        .filter(|pod| csi_pv_names(state, pod).any(|other| is_same_volume(state, pv_name, other)))
+        .map(AsRef::as_ref)
+        .collect()
+}
+
+/// Returns whether a PV of the volume names one of the pod's PVCs. The PVC alone proves nothing,
+/// because its creator can name any PV in it.
+fn may_use_volume(state: &ClusterState, pod: &Pod, source: &CSIPersistentVolumeSource) -> bool {
+    let mut pvcs = pod_pvcs::keys(pod).filter_map(|key| state.pvcs.get(&key));
+    pvcs.any(|pvc| {
+        pvs_of_volume(state, &source.driver, &source.volume_handle)
+            .any(|pv| is_reserved_for(pv, pvc))
+    })
+}
+
 /// Attaches or detaches the volume of the PV `pv_name` on one node.
 fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Plan) {
     let state = input.state;
-    let is_this_volume = |other_pv_name: &str| is_same_volume(state, pv_name, other_pv_name);
     let attachments = attachments_of_volume(state, pv_name).into_iter();
     let (on_this_node, on_other_nodes): (Vec<_>, Vec<_>) =
         attachments.partition(|attachment| attachment.spec.node_name == node);
-    let node_reports_volumes = state
-        .node(node)
-        .is_some_and(|node| meta::annotation(&node.metadata, MANAGED_ATTACH_ANNOTATION).is_some());
-    let uses_volume = |pod: &Pod| {
-        !(node_reports_volumes && meta::is_terminal(pod))
-            && csi_pv_names(state, pod).any(is_this_volume)
-    };
-    let pods: Vec<_> = state
-        .pods_on_node(node)
-        .filter(|pod| uses_volume(pod))
-        .collect();
+    let pods = pods_needing_volume(state, node, pv_name);
     let is_required = requires_attachment(state, pv_name);
     let fenced = pods.iter().all(|pod| is_fenced(pod)).then_some("true");
     for attachment in on_this_node.iter().filter(|attachment| {
@@ -439,6 +456,9 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
                 plan,
             );
         }
+        return;
+    }
+    if state.node(node).is_none() || !pods.iter().any(|pod| may_use_volume(state, pod, source)) {
         return;
     }
     if let Some(other) = on_other_nodes
