@@ -522,3 +522,11 @@ fn misbound_pvc_does_not_attach_the_pv_of_another() {
     edit(&mut c, PV, "v", &json!({"spec": {"claimRef": reference}}));
     assert_eq!(attachments(&c).len(), 1);
 }
+
+#[test]
+fn multi_attach_error_names_the_pod_that_uses_the_volume() {
+    let mut c = Cluster::new(1);
+    use_csi_volume(&mut c, "v");
+    apply(&mut c, pod_on_other_node("v"));
+    assert!(c.events.iter().any(|e| e.ends_with("; pod v uses it")));
+}

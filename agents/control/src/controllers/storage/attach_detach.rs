@@ -438,23 +438,11 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
     let Some((pv, source)) = pv.and_then(|pv| Some((pv, csi_source(pv)?))) else {
         return;
     };
-    let warn = |message: &str, plan: &mut Plan| {
-        for pod in &pods {
-            plan.push(event_action(
-                Kind::Pod,
-                &pod.metadata,
-                EventType::Warning,
-                "FailedAttachVolume",
-                message,
-            ));
-        }
-    };
     if let Some(attachment) = on_this_node.first() {
         if let Some(cause) = attach_failure(input, attachment, plan) {
-            warn(
-                &format!("AttachVolume.Attach failed for volume {pv_name:?} : {cause}"),
-                plan,
-            );
+            let message = format!("AttachVolume.Attach failed for volume {pv_name:?} : {cause}");
+            plan.actions
+                .extend(pods.iter().map(|pod| failed_attach_event(pod, &message)));
         }
         return;
     }
@@ -465,12 +453,7 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
         .first()
         .filter(|_| !is_multi_attach_allowed(pv))
     {
-        let message = format!(
-            "Multi-Attach error for volume {pv_name:?} Volume is already exclusively attached to \
-             node {} and can't be attached to another",
-            other.spec.node_name
-        );
-        warn(&message, plan);
+        report_multi_attach(state, pv_name, &other.spec.node_name, &pods, plan);
         return plan.requeue_after(MULTI_ATTACH_RETRY_DELAY);
     }
     let name = if state.node(node).is_some_and(|node| {
@@ -496,6 +479,39 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
         object,
         preconditions: Vec::new(),
     });
+}
+
+fn failed_attach_event(pod: &Pod, message: &str) -> Action {
+    event_action(
+        Kind::Pod,
+        &pod.metadata,
+        EventType::Warning,
+        "FailedAttachVolume",
+        message,
+    )
+}
+
+/// Tells the waiting pods what holds their volume. Pods of other namespaces are not named.
+fn report_multi_attach(
+    state: &ClusterState,
+    pv_name: &str,
+    other_node: &str,
+    waiting: &[&Pod],
+    plan: &mut Plan,
+) {
+    let users = pods_needing_volume(state, other_node, pv_name);
+    for pod in waiting {
+        let used_by = users
+            .iter()
+            .find(|user| user.metadata.namespace == pod.metadata.namespace)
+            .map(|user| format!("; pod {} uses it", meta::name(&user.metadata)))
+            .unwrap_or_default();
+        let message = format!(
+            "Multi-Attach error for volume {pv_name:?} Volume is already exclusively attached to \
+             node {other_node} and can't be attached to another{used_by}"
+        );
+        plan.push(failed_attach_event(pod, &message));
+    }
 }
 
 fn requires_attachment(state: &ClusterState, pv_name: &str) -> bool {
