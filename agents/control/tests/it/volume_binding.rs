@@ -530,3 +530,14 @@ fn multi_attach_error_names_the_pod_that_uses_the_volume() {
     apply(&mut c, pod_on_other_node("v"));
     assert!(c.events.iter().any(|e| e.ends_with("; pod v uses it")));
 }
+
+#[test]
+fn reserved_pv_without_the_requested_access_mode_is_not_bound() {
+    let mut c = Cluster::new(1);
+    let reference = json!({"namespace": "d", "name": "c"});
+    let spec = json!({"claimRef": reference, "accessModes": ["ReadOnlyMany"]});
+    apply(&mut c, new_pv("reserved", json!({"spec": spec})));
+    apply(&mut c, new_pv("v", json!({})));
+    apply(&mut c, new_pvc("c", json!({})));
+    assert_eq!(pvc(&c)["spec"]["volumeName"], "v");
+}

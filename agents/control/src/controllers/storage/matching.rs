@@ -30,13 +30,20 @@ pub(super) fn has_same_volume_mode(pv: &PersistentVolume, pvc: &PersistentVolume
     is_block(pv) == (mode == Some("Block"))
 }
 
+/// Returns whether the PV has every access mode that the PVC requests.
+fn has_access_modes(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> bool {
+    let offered = pv.spec.as_ref().and_then(|s| s.access_modes.as_deref());
+    let requested = pvc.spec.as_ref().and_then(|s| s.access_modes.as_deref());
+    let is_offered = |mode| offered.unwrap_or_default().contains(mode);
+    requested.unwrap_or_default().iter().all(is_offered)
+}
+
 /// Returns the reason why the PV does not satisfy the PVC, or `None` if it does (upstream's
 /// `checkVolumeSatisfyClaim`).
 pub fn find_mismatch(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> Option<&'static str> {
     let (Some(pv_spec), Some(pvc_spec)) = (&pv.spec, &pvc.spec) else {
         return Some("the PV or the PVC has no spec");
     };
-    let access_modes = pv_spec.access_modes.as_deref().unwrap_or_default();
     if meta::is_deleting(&pv.metadata) {
         Some("the PV is being deleted")
     } else if pv_capacity_bytes(pv) < pvc_request_bytes(pvc) {
@@ -55,12 +62,7 @@ pub fn find_mismatch(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> Opti
         Some("volumeAttributesClassName does not match")
     } else if !has_same_volume_mode(pv, pvc) {
         Some("incompatible volumeMode")
-    } else if !pvc_spec
-        .access_modes
-        .iter()
-        .flatten()
-        .all(|mode| access_modes.contains(mode))
-    {
+    } else if !has_access_modes(pv, pvc) {
         Some("incompatible accessMode")
     } else {
         None
@@ -122,7 +124,10 @@ pub fn find_matching_volume<'a>(
         }
         if !is_unclaimed {
             // A pre-bound PV does not have to match the PVC's StorageClass or selector.
-            if has_same_volume_mode(pv, pvc) && pv_capacity_bytes(pv) >= pvc_request_bytes(pvc) {
+            if has_same_volume_mode(pv, pvc)
+                && has_access_modes(pv, pvc)
+                && pv_capacity_bytes(pv) >= pvc_request_bytes(pvc)
+            {
                 return is_accessible(pv).then_some(pv);
             }
             continue;
