@@ -240,3 +240,20 @@ fn other_proxies_ignore_the_dns_service_until_it_has_backends() {
         "other"
     );
 }
+
+#[test]
+fn orphaned_slice_is_replaced_when_its_service_returns() {
+    let mut c = cluster([service(), pod(1, 80, "True")]);
+    c.delete(Kind::Service, &key(), None, None);
+    let mut orphan = slices(&c)[0].clone();
+    orphan["metadata"]["ownerReferences"] = json!([]);
+    c.apply(orphan);
+    reconcile(&mut c);
+    assert_eq!(addresses(&c), [ip(1)]);
+
+    c.remove_object(Kind::Service, &key());
+    c.apply(service());
+    reconcile(&mut c);
+    assert_eq!(addresses(&c), [ip(1)]);
+    assert_eq!(slices(&c)[0]["metadata"]["ownerReferences"][0]["name"], "s");
+}

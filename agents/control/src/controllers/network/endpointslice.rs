@@ -21,7 +21,7 @@ use super::backends::{
 use super::dns_service;
 use super::slices::{
     MANAGED_BY_LABEL, Ports, SERVICE_NAME_LABEL, SliceNameGenerator, delete, enqueue_service,
-    has_earlier_owner, managed_slices, ports_of, skip_creates_during_deletion, to_endpoint_ports,
+    has_wrong_owner, managed_slices, ports_of, skip_creates_during_deletion, to_endpoint_ports,
 };
 use super::trigger_time::{TRIGGER_TIME_ANNOTATION, last_change_trigger_time};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
@@ -113,7 +113,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         let mut existing: BTreeMap<Ports, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
         for slice in managed_slices(state, input.key, MANAGER).filter(|s| s.address_type == family)
         {
-            if has_earlier_owner(slice, &service.metadata) {
+            if has_wrong_owner(slice, &service.metadata) {
                 changes.obsolete.push(slice);
             } else {
                 existing.entry(ports_of(slice)).or_default().push(slice);

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::backends::is_leader_election;
 use super::slices::{
     MANAGED_BY_LABEL, Ports, SERVICE_NAME_LABEL, SliceNameGenerator, delete, enqueue_service,
-    has_earlier_owner, managed_slices, ports_of, skip_creates_during_deletion, to_endpoint_ports,
+    has_wrong_owner, managed_slices, ports_of, skip_creates_during_deletion, to_endpoint_ports,
 };
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
@@ -91,7 +91,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     };
     let mut existing: BTreeMap<GroupKey, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
     let (obsolete, owned): (Vec<_>, Vec<_>) = managed_slices(state, input.key, MANAGER)
-        .partition(|slice| has_earlier_owner(slice, &endpoints.metadata));
+        .partition(|slice| has_wrong_owner(slice, &endpoints.metadata));
     for slice in owned {
         existing
             .entry((address_type(slice.address_type == "IPv6"), ports_of(slice)))

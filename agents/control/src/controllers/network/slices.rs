@@ -134,8 +134,12 @@ pub(super) fn skip_creates_during_deletion(
     }
 }
 
-/// Returns whether the slice belongs to an earlier object with the name of `owner`. The garbage
-/// collector is about to delete such a slice.
-pub(super) fn has_earlier_owner(slice: &EndpointSlice, owner: &ObjectMeta) -> bool {
-    meta::controller_uid(&slice.metadata).is_some_and(|uid| uid != meta::uid(owner))
+/// Returns whether the slice must be replaced because `owner` does not own it. The garbage
+/// collector would delete it too early if it has another owner, and never if it has none. A slice
+/// that `owner` orphans during its own deletion stays.
+pub(super) fn has_wrong_owner(slice: &EndpointSlice, owner: &ObjectMeta) -> bool {
+    match meta::controller_uid(&slice.metadata) {
+        Some(uid) => uid != meta::uid(owner),
+        None => !meta::is_deleting(owner),
+    }
 }
