@@ -12,6 +12,7 @@ use super::topic::to_json;
 use crate::autoscale::cluster_autoscaler::TO_BE_DELETED_TAINT;
 use crate::controllers::network::trigger_time::TRIGGER_TIME_ANNOTATION;
 use crate::meta::{self, Labels};
+use crate::proxy::SOURCE_RANGES_ANNOTATION;
 
 /// The Node annotation in which an agent publishes its pod network settings to the other agents.
 pub const POD_NETWORK_ANNOTATION: &str = "kontiki.dev/pod-network";
@@ -22,7 +23,11 @@ const LABELS: &[&str] = &[
     "service.kubernetes.io/service-proxy-name",
     "topology.kubernetes.io/zone",
 ];
-const ANNOTATIONS: &[&str] = &[POD_NETWORK_ANNOTATION, TRIGGER_TIME_ANNOTATION];
+const ANNOTATIONS: &[&str] = &[
+    POD_NETWORK_ANNOTATION,
+    SOURCE_RANGES_ANNOTATION,
+    TRIGGER_TIME_ANNOTATION,
+];
 
 fn metadata(metadata: &ObjectMeta) -> ObjectMeta {
     let select = |map: &Option<Labels>, names: &[&str]| {
@@ -110,4 +115,18 @@ pub(super) fn node(node: &Node) -> Bytes {
             ..NodeStatus::default()
         }),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_receive_the_source_ranges_annotation() {
+        let mut full = Service::default();
+        let annotation = (SOURCE_RANGES_ANNOTATION.into(), "10.0.0.0/8".into());
+        full.metadata.annotations = Some([annotation].into());
+        let trimmed: Service = serde_json::from_slice(&service(&full)).unwrap();
+        assert_eq!(trimmed.metadata.annotations, full.metadata.annotations);
+    }
 }

@@ -34,4 +34,5 @@ pub mod syntax;
 pub use cidr::Cidr;
 pub use policies::Policies;
 pub use service_addr::{NodeNetwork, Protocol, ServiceAddr};
+pub(crate) use service_info::SOURCE_RANGES_ANNOTATION;
 pub use state::{HealthCheck, Proxy, ServiceRef, Update};

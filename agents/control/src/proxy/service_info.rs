@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint as WireEndpoint, EndpointSlice};
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
@@ -20,6 +20,9 @@ const SERVICE_PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// Slices with this label belong to a headless Service, and are not routed to.
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+/// The Service annotation that predates `spec.loadBalancerSourceRanges`.
+pub(crate) const SOURCE_RANGES_ANNOTATION: &str =
+    "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// The session affinity timeout if the Service does not set one.
 const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
 
@@ -69,6 +72,24 @@ fn parse_addresses(texts: &[String], family: IpFamily) -> Vec<IpAddr> {
         .collect()
 }
 
+/// Returns the CIDRs of the clients that may use the load balancer, or `None` if all may.
+///
+/// Enforcing the annotation is up to the load balancer, so it counts only where the nodes can be
+/// that load balancer, and not for the virtual IP of another.
+fn source_ranges<'a>(
+    service: &'a Service,
+    ingress: &[LoadBalancerIngress],
+) -> Option<Vec<&'a str>> {
+    let field = &service.spec.as_ref()?.load_balancer_source_ranges;
+    let mut ranges: Vec<&str> = field.iter().flatten().map(String::as_str).collect();
+    let is_proxy = |entry: &LoadBalancerIngress| entry.ip_mode.as_deref() == Some("Proxy");
+    if ranges.is_empty() && ingress.iter().all(is_proxy) {
+        let list = meta::annotation(&service.metadata, SOURCE_RANGES_ANNOTATION)?;
+        ranges.extend(list.split(',').filter(|range| !range.trim().is_empty()));
+    }
+    (!ranges.is_empty()).then_some(ranges)
+}
+
 impl ServiceInfo {
     /// Returns `None` if the Service has no cluster IP in `family` or is handled by another proxy.
     pub(super) fn from_service(service: &Service, family: IpFamily) -> Option<Self> {
@@ -98,10 +119,6 @@ impl ServiceInfo {
             .and_then(|s| s.load_balancer.as_ref())
             .and_then(|b| b.ingress.as_deref());
         let load_balancer_ips = ingress.unwrap_or_default().iter();
-        let source_ranges = spec
-            .load_balancer_source_ranges
-            .as_deref()
-            .filter(|ranges| !ranges.is_empty());
         let timeout = || {
             spec.session_affinity_config
                 .as_ref()?
@@ -122,7 +139,7 @@ impl ServiceInfo {
                     ))
                 })
                 .collect(),
-            source_ranges: source_ranges.map(|texts| {
+            source_ranges: source_ranges(service, ingress.unwrap_or_default()).map(|texts| {
                 // Ranges of only the other family admit nobody here, where kube-proxy admits all.
                 let ranges = texts.iter().filter_map(|text| Cidr::parse_legacy(text));
                 remove_nested(ranges.filter(|range| range.family() == family).collect())

@@ -716,3 +716,33 @@ fn health_check_counts_only_endpoints_with_a_port() {
         assert_eq!(proxy.health_checks()[&31_000].local_endpoints, expected);
     }
 }
+
+/// Returns all nftables rules for a Service with one endpoint on another node.
+fn rules_for(overrides: &Value) -> String {
+    let mut proxy = Proxy::new(node_config());
+    let port = json!({ "name": "http", "port": 8080 });
+    proxy.update_service(&key("web"), Some(&service(overrides)));
+    proxy.update_slice(&key("web-1"), Some(&slice(&port, &["10.244.32.2 n2"])));
+    proxy.sync_full().text
+}
+
+#[test]
+fn built_in_load_balancer_enforces_the_source_ranges_annotation() {
+    const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+    let ranges = ["10.1.0.0/16", "10.2.0.0/16", "10.3.0.0/16"];
+    for (mode, annotation, field, expected) in [
+        ("Proxy", "10.1.0.0/16, 10.2.0.0/16", None, &ranges[..2]),
+        ("Proxy", ranges[0], Some([ranges[2]]), &ranges[2..]),
+        ("Proxy", " ", None, &[]),
+        ("VIP", ranges[0], None, &[]),
+    ] {
+        let rules = rules_for(&json!({
+            "metadata": { "annotations": { ANNOTATION: annotation } },
+            "spec": { "type": "LoadBalancer", "loadBalancerSourceRanges": field },
+            "status": { "loadBalancer": { "ingress": [{ "ip": "192.0.2.1", "ipMode": mode }] } },
+        }));
+        let allowed = ranges.into_iter().filter(|range| rules.contains(range));
+        assert_eq!(Vec::from_iter(allowed), expected);
+        assert_eq!(rules.contains("goto fence"), !expected.is_empty());
+    }
+}
