@@ -499,3 +499,22 @@ fn capacity_that_a_preemptor_waits_for_is_not_free() {
     fixture.add_pods("web", 1, 4, "", &json!({}));
     assert_eq!(fixture.run_round(0), ["g +1"]);
 }
+
+#[test]
+fn two_failing_groups_do_not_starve_a_third() {
+    let mut fixture = Fixture::default();
+    for (id, cpus) in [("a", 2), ("b", 4), ("c", 8)] {
+        fixture.add_group(id, cpus, &[]);
+    }
+    fixture.add_pods("web", 1, 2, "", &json!({}));
+    let mut tried = String::new();
+    for minute in (0..=90).step_by(15) {
+        let steps = fixture.run_round(minute);
+        let id = steps.last().unwrap().strip_suffix(" +1").unwrap();
+        for group in &mut fixture.groups {
+            group.target = usize::from(group.id == id);
+        }
+        tried.push_str(id);
+    }
+    assert_eq!(tried, "abababc");
+}

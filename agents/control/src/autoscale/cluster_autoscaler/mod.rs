@@ -3,6 +3,7 @@
 //! It simulates scheduling with the scheduler's own filters on a copy of the scheduler's snapshot.
 //! [`Planner`] is the entry point.
 
+mod backoff;
 mod node_group;
 mod planner;
 mod readiness;

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::env::MonoTime;
 use kontiki_base::limits;
 
+use super::backoff::GroupBackoffs;
 use super::node_group::{self, GroupMembers, NodeGroup, TO_BE_DELETED_TAINT, has_taint};
 use super::readiness::{is_ready, is_unreachable};
 use super::scale_down;
@@ -17,8 +18,6 @@ use super::scale_up::{self, ScaleUp};
 use super::simulator::{ClusterSimulator, is_daemon_or_mirror_pod};
 use crate::meta;
 
-/// How long a group is not scaled up after a failure.
-const GROUP_BACKOFF: Duration = Duration::from_mins(5);
 /// The scale-down of a node is cancelled if the node is not empty after this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_mins(10);
 /// Time for bindings that were in flight when a node was tainted to arrive.
@@ -80,7 +79,7 @@ pub struct Planner {
     below_target: StartTimes,
     /// Instances that have not registered as nodes.
     unregistered: StartTimes,
-    backoffs: BTreeMap<String, (MonoTime, String)>,
+    backoffs: GroupBackoffs,
     unneeded: StartTimes,
     being_deleted: StartTimes,
     /// Nodes whose instances the provider has agreed to terminate.
@@ -110,9 +109,7 @@ impl Planner {
                 self.below_target.insert(group.clone(), now);
             }
             (Step::ScaleUp { group, .. }, Err(error)) => {
-                _ = self
-                    .backoffs
-                    .insert(group.clone(), (now, error.to_string()))
+                self.backoffs.record_failure(group, error.to_string(), now);
             }
             (
                 Step::DeleteInstance {
@@ -183,7 +180,13 @@ impl Planner {
                 (0..upcoming).for_each(|_| _ = cluster.add_template_node(&template));
             }
         }
-        if self.plan_scale_up(&mut cluster, &all_members, ungrouped.len(), &mut iteration) {
+        if self.plan_scale_up(
+            &mut cluster,
+            &all_members,
+            ungrouped.len(),
+            now,
+            &mut iteration,
+        ) {
             self.unneeded.clear();
         } else {
             self.plan_scale_down(
@@ -215,8 +218,6 @@ impl Planner {
             .collect();
         self.instance_deleted
             .retain(|node| self.being_deleted.contains_key(node));
-        self.backoffs
-            .retain(|_, (failed_at, _)| now.since(*failed_at) < GROUP_BACKOFF);
         self.below_target = all_members
             .iter()
             .filter(|members| self.missing_node_count(members) > 0)
@@ -352,12 +353,13 @@ impl Planner {
                 });
             }
         }
-        self.backoffs
-            .extend(failure.map(|reason| (group.id.clone(), (now, reason))));
+        if let Some(reason) = failure {
+            self.backoffs.record_failure(&group.id, reason, now);
+        }
         let backoff_note = self
             .backoffs
-            .get(&group.id)
-            .map(|(_, reason)| format!("; backed off: {reason}"))
+            .reason(&group.id, now)
+            .map(|reason| format!("; backed off: {reason}"))
             .unwrap_or_default();
         let NodeGroup { id, min, max, .. } = group;
         iteration.report.push(format!(
@@ -374,6 +376,7 @@ impl Planner {
         cluster: &mut ClusterSimulator,
         all_members: &[GroupMembers<'_>],
         ungrouped_count: usize,
+        now: MonoTime,
         iteration: &mut Iteration,
     ) -> bool {
         let pending = std::mem::take(&mut cluster.pending);
@@ -387,7 +390,7 @@ impl Planner {
         let cluster_size =
             ungrouped_count + all_members.iter().map(GroupMembers::size).sum::<usize>();
         for members in all_members {
-            if let Some((_, reason)) = self.backoffs.get(&members.group.id) {
+            if let Some(reason) = self.backoffs.reason(&members.group.id, now) {
                 rejections.push(format!("{}: {reason}", members.group.id));
                 continue;
             }
