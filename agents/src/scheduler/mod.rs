@@ -420,11 +420,9 @@ impl Scheduler<'_> {
                 })
                 .await
         });
-        let preemption = if diagnosis.is_selector_error {
-            Plan::empty()
-        } else {
-            self.plan_preemption(&pod, work, namespaces).await
-        };
+        let preemption = self
+            .plan_preemption(&pod, &diagnosis, work, namespaces)
+            .await;
         self.execute(pod, Purpose::Preempt(diagnosis), preemption)
             .await;
     }
@@ -556,10 +554,13 @@ impl Scheduler<'_> {
     async fn plan_preemption(
         &mut self,
         pod: &Arc<Pod>,
+        diagnosis: &Unschedulable,
         work: &Arc<Work>,
         namespaces: &NamespaceLabels,
     ) -> Plan {
-        let Some(mut search) = preempt::CandidateSearch::new(pod, &self.caches.snapshot()) else {
+        let Some(mut search) =
+            preempt::CandidateSearch::new(pod, diagnosis, &self.caches.snapshot())
+        else {
             return Plan::empty();
         };
         let containment = &self.caches.containment;

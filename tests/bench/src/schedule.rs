@@ -370,8 +370,8 @@ async fn measure(case: Case, nodes: u32, pods: u32) -> Result<CaseResult> {
         let mut pod: Pod = from_value(json.clone())?;
         let start = env.now_mono();
         let mut decision = schedule(&pod, &mut snapshot, &namespaces);
-        if matches!(decision, Decision::Unschedulable(_))
-            && let Some(mut search) = CandidateSearch::new(&pod, &snapshot)
+        if let Decision::Unschedulable(diagnosis) = &decision
+            && let Some(mut search) = CandidateSearch::new(&pod, diagnosis, &snapshot)
         {
             while search.step(&pod, &mut snapshot, &namespaces, &pdbs) {}
             let best = search

@@ -13,6 +13,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kontiki_base::env::WallMs;
 use serde_json::{Value, json};
 
+use super::Unschedulable;
 use super::affinity_class::NamespaceLabels;
 use super::filter::PreparedPod;
 use super::snapshot::{AssignedPod, Snapshot};
@@ -132,9 +133,10 @@ pub struct CandidateSearch {
 }
 
 impl CandidateSearch {
-    /// Starts a search, or returns `None` if the pod must wait for its earlier victims.
-    pub fn new(pod: &Pod, snapshot: &Snapshot) -> Option<Self> {
-        if !is_eligible_to_preempt(pod, snapshot) {
+    /// Starts a search, or returns `None` if the pod must wait for its earlier victims, or has a
+    /// device selector that fails.
+    pub fn new(pod: &Pod, diagnosis: &Unschedulable, snapshot: &Snapshot) -> Option<Self> {
+        if diagnosis.is_selector_error || !is_eligible_to_preempt(pod, snapshot) {
             return None;
         }
         let policy = pod

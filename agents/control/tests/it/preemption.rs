@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kontiki_base::env::WallMs;
 use kontiki_control::scheduler::preempt::{self, Candidate, CandidateSearch};
-use kontiki_control::scheduler::{Decision, Snapshot, schedule};
+use kontiki_control::scheduler::{Decision, Snapshot, Unschedulable, schedule};
 use kontiki_control::store::Store;
 use kontiki_control::{Action, Plan};
 use serde_json::{Value, json};
@@ -64,7 +64,7 @@ fn find_candidate(
     s: &mut Snapshot,
     pdbs: &Store<PodDisruptionBudget>,
 ) -> Option<Option<Candidate>> {
-    let mut search = CandidateSearch::new(p, s)?;
+    let mut search = CandidateSearch::new(p, &Unschedulable::default(), s)?;
     while search.step(p, s, &BTreeMap::new(), pdbs) {}
     Some(search.best_candidate(p, s, &BTreeMap::new(), pdbs))
 }
@@ -313,7 +313,7 @@ fn preemption_revalidates_candidates() {
     ]);
     let p = preemptor("3", 50);
     let no_pdbs = Store::default();
-    let mut search = CandidateSearch::new(&p, &s).unwrap();
+    let mut search = CandidateSearch::new(&p, &Unschedulable::default(), &s).unwrap();
     while search.step(&p, &mut s, &BTreeMap::new(), &no_pdbs) {}
     // The best candidate node is removed in the meantime.
     s.remove_node("n1");

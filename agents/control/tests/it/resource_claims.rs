@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::plan::Action;
 use kontiki_control::scheduler::devices::{DeviceInventory, release_claims};
+use kontiki_control::scheduler::preempt::CandidateSearch;
 use kontiki_control::scheduler::{Decision, Snapshot, plan_prebind, schedule};
 use kontiki_control::{Kind, meta};
 use serde_json::{Value, json};
@@ -566,4 +567,24 @@ fn alternative_that_leaves_no_room_for_a_later_request_is_skipped() {
     let first = json!({"name": "r", "firstAvailable": alternatives});
     let devices = json!({"requests": [first, exact_request("s", "a", json!({}))]});
     assert_eq!(allocate(&mut c, "p", devices), "r/one=a0 s=a1");
+}
+
+#[test]
+fn pod_whose_selector_fails_does_not_preempt() {
+    for (selector, slice_count, may_preempt) in [("z", 1, true), ("!a", 1, false), ("!a", 2, false)]
+    {
+        let mut c = cluster_with_devices();
+        // An incomplete pool on the same node must not hide the error.
+        let pool = json!({"name": "q", "resourceSliceCount": slice_count});
+        apply_slice(&mut c, "t", &json!({"pool": pool}));
+        let devices = json!({"requests": [exact_request("r", selector, json!({}))]});
+        let outcome = allocate(&mut c, "p", devices);
+        let (pod, mut snapshot) = pod_and_snapshot(&c, "p");
+        let decision = schedule(&pod, &mut snapshot, &BTreeMap::new());
+        let Decision::Unschedulable(diagnosis) = decision else {
+            panic!("{decision:?}");
+        };
+        let search = CandidateSearch::new(&pod, &diagnosis, &snapshot);
+        assert_eq!(search.is_some(), may_preempt, "{outcome}");
+    }
 }

@@ -329,8 +329,10 @@ fn allocate<'a>(
     });
     let node_requests = per_request.collect::<Result<Vec<_>, _>>()?;
     let picks = find_devices(&node_requests).map_err(|error| match unusable_pool {
-        Some(pool) => AllocationError::UnusablePool(format!("{error}; {pool}")),
-        None => error,
+        Some(pool) if !matches!(error, AllocationError::Request(_)) => {
+            AllocationError::UnusablePool(format!("{error}; {pool}"))
+        }
+        _ => error,
     })?;
     Ok(unallocated
         .iter()
