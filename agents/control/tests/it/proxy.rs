@@ -746,3 +746,30 @@ fn built_in_load_balancer_enforces_the_source_ranges_annotation() {
         assert_eq!(rules.contains("goto fence"), !expected.is_empty());
     }
 }
+
+#[test]
+fn affinity_rules_do_not_use_the_packet_mark() {
+    let rules = rules_for(&json!({ "spec": { "sessionAffinity": "ClientIP" } }));
+    assert!(
+        rules.contains("update @") && !rules.contains("meta mark"),
+        "{rules}"
+    );
+}
+
+#[test]
+fn only_cluster_policy_masquerades_every_client_of_a_node_port() {
+    for policy in ["Cluster", "Local"] {
+        let port = json!({ "name": "http", "port": 80, "nodePort": 30080 });
+        let spec = json!({ "externalTrafficPolicy": policy, "ports": [port] });
+        let rules = rules_for(&json!({ "spec": spec }));
+        let marks_all = |rule: &str| rule.trim().starts_with("ct mark set");
+        assert_eq!(rules.lines().any(marks_all), policy == "Cluster", "{rules}");
+    }
+}
+
+#[test]
+fn loopback_filter_exempts_redirected_connections() {
+    let rules = rules_for(&json!({}));
+    let filter = rules.lines().find(|rule| rule.contains("127.0.0.0/8"));
+    assert!(filter.unwrap().contains("dnat == 0"), "{rules}");
+}

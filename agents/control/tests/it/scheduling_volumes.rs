@@ -8,8 +8,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::MonoTime;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::cluster_state::Change;
+use kontiki_control::scheduler::queue::SchedulingQueue;
 use kontiki_control::scheduler::{
-    Decision, PrebindError, Snapshot, is_binding_volumes, plan_prebind, schedule, wait_for_claims,
+    ClusterEvent, Decision, PrebindError, Snapshot, is_binding_volumes, plan_prebind, schedule,
+    wait_for_claims,
 };
 use kontiki_control::{ClusterState, Kind};
 use serde_json::{Value, json};
@@ -254,4 +256,35 @@ fn unusable_reserved_pv_does_not_prevent_provisioning() {
     fixture.upsert(Kind::PersistentVolume, "pv", json!({ "spec": spec }));
     fixture.upsert_pvc("a", "", &json!({}));
     assert!(fixture.attempt(&pod_with_pvc("a")).is_some());
+}
+
+#[test]
+fn reserved_capacity_is_not_free_for_a_pod_of_higher_priority() {
+    let mut fixture = Fixture::new("csi");
+    fixture.upsert_pvc("a", "", &json!({}));
+    let urgent = pod("urgent", "4", json!({ "spec": { "priority": 100 } }));
+    assert!(fixture.attempt(&urgent).is_some());
+    assert!(fixture.attempt(&pod_with_pvc("a")).is_some());
+    assert!(fixture.attempt(&urgent).is_none());
+}
+
+#[test]
+fn only_its_own_pvc_requeues_a_pod_that_waits_for_provisioning() {
+    let mut fixture = Fixture::new("csi");
+    fixture.upsert_pvc("a", "", &json!({}));
+    let waiting = pod_with_pvc("a");
+    fixture.attempt(&waiting);
+    let now = MonoTime(Duration::ZERO);
+    let filters = wait_for_claims(&waiting, &mut fixture.snapshot, now).unwrap();
+    let mut queue = SchedulingQueue::default();
+    queue.upsert(waiting, now);
+    queue.wait_for_event(&ObjectKey::new("d", "a"), filters, now);
+    for (event, is_requeued) in [
+        (ClusterEvent::Storage, false),
+        (ClusterEvent::Pvc(ObjectKey::new("d", "b")), false),
+        (ClusterEvent::Pvc(ObjectKey::new("d", "a")), true),
+    ] {
+        queue.handle(&event, &fixture.snapshot);
+        assert_eq!(queue.pop(now).is_some(), is_requeued, "{event:?}");
+    }
 }
