@@ -135,6 +135,9 @@ impl Failures {
             }
             // The patch names the pod's UID, which is immutable: the pod has been replaced.
             Code::Invalid if error.to_string().contains("metadata.uid") => {}
+            // NodeRestriction runs before the UID is compared. A pod never leaves its node, so the
+            // name now belongs to a replacement.
+            Code::Forbidden if error.to_string().contains("spec.nodeName set to itself") => {}
             Code::Invalid | Code::Forbidden | Code::TooLarge | Code::BadRequest => {
                 self.denied.insert(uid.to_owned(), error);
             }
@@ -233,6 +236,21 @@ mod tests {
         assert_eq!(limit.run("b", async {}).now_or_never(), Some(()));
         slow.clear();
         assert_eq!(limit.run("a", async {}).now_or_never(), Some(()));
+    }
+
+    #[test]
+    fn write_to_a_pod_that_was_replaced_on_another_node_is_no_failure() {
+        let is_failure = |message: &str| {
+            let mut failures = Failures::default();
+            let error = ApiError::new("write", Code::Forbidden, message);
+            failures.record::<()>("uid", Err(error)).unwrap();
+            failures.contains("uid")
+        };
+        for action in ["delete", "update pod status for"] {
+            let message = format!("can only {action} pods with spec.nodeName set to itself");
+            assert!(!is_failure(&message));
+        }
+        assert!(is_failure("a webhook denied the request"));
     }
 
     #[test]
