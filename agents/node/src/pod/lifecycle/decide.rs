@@ -19,6 +19,8 @@ use crate::pod_spec::ephemeral::ephemeral_containers;
 use crate::pod_spec::{containers, find_container, init_containers, is_sidecar, spec};
 use crate::runtime::observed::{ObservedContainer, ObservedPod, ObservedState};
 
+const OOM_KILLED: &str = "OOMKilled";
+
 /// Returns whether the pod is deleted or has finished, so that its containers must stop.
 pub fn should_terminate(pod: &Pod, observed: &ObservedPod, pod_state: &PodState) -> bool {
     is_deleted(pod) || pod_outcome(pod, observed, pod_state) != Outcome::Active
@@ -220,6 +222,12 @@ impl ContainerPlanner<'_> {
     fn plan_init(&self, c: &Container, is_passed: bool, decision: &mut Decision) -> Gate {
         match self.observed.current(&c.name).map(|s| (s, &s.state)) {
             _ if is_passed => return Gate::Open,
+            Some((
+                observed,
+                ObservedState::Exited {
+                    code: 0, reason, ..
+                },
+            )) if reason == OOM_KILLED => self.handle_init_oom_kill(c, observed, decision),
             Some((_, ObservedState::Exited { code: 0, .. })) => return Gate::Open,
             Some((_, ObservedState::Running { .. })) => {}
             Some((observed, ObservedState::Unknown)) => self.stop_unknown(observed, decision),
@@ -229,6 +237,23 @@ impl ContainerPlanner<'_> {
             Some((_, ObservedState::Created)) | None => self.start(&c.name, decision),
         }
         Gate::Closed
+    }
+
+    /// A script can exit with 0 after the kernel has killed the child process that did its work.
+    fn handle_init_oom_kill(
+        &self,
+        c: &Container,
+        observed: &ObservedContainer,
+        decision: &mut Decision,
+    ) {
+        if RestartPolicy::of_container(self.pod, c) == RestartPolicy::Never {
+            decision.steps.push(Step::FailPod(PodFailure {
+                reason: OOM_KILLED.to_owned(),
+                message: format!("Init container {} ran out of memory", c.name),
+            }));
+        } else {
+            self.restart_after_backoff(c, observed, decision);
+        }
     }
 
     /// Keeps a sidecar running. Later containers wait until it has started.

@@ -262,3 +262,24 @@ fn restart_count_rises_only_with_the_started_container() {
         assert_eq!(status.container_statuses.unwrap()[0].restart_count, count);
     }
 }
+
+#[test]
+fn oom_killed_init_container_has_not_completed_even_with_exit_code_0() {
+    let mut killed = exited(0);
+    if let ObservedState::Exited { reason, .. } = &mut killed {
+        *reason = "OOMKilled".into();
+    }
+    let rows = [("init", 0, killed), ("a", 0, running())];
+    let steps_with = |policy: &str, rows: ContainerRows<'_>| {
+        let pod = pod_with(json!({
+            "restartPolicy": policy,
+            "initContainers": [{"name": "init"}],
+            "containers": [{"name": "a"}],
+        }));
+        steps(&pod, &observe(&pod, rows), &ready_state())
+    };
+    assert_eq!(steps_with("Always", &rows[..1]), [start("init", 1)]);
+    let without_restart = steps_with("Never", &rows[..1]);
+    assert!(matches!(without_restart[..], [Step::FailPod(_)]));
+    assert_eq!(steps_with("Never", &rows), [], "the pod already runs");
+}
