@@ -7,6 +7,7 @@ use super::pod_state::{Op, PodState};
 use super::restart_policy::RestartPolicy;
 use super::step::{Decision, Step};
 use super::{grace_period_seconds, is_deleted};
+use crate::pod_spec::ephemeral::ephemeral_containers;
 use crate::pod_spec::{containers, find_container, init_containers, is_sidecar};
 use crate::runtime::observed::{ObservedContainer, ObservedPod, ObservedSandbox};
 
@@ -97,11 +98,14 @@ fn stop_in_order(
     };
     let rank = |c: &ObservedContainer| find_sidecar(c).map_or(usize::MAX, |(position, _)| position);
     let has_hook = |c: &Container| c.lifecycle.as_ref().is_some_and(|l| l.pre_stop.is_some());
-    let next_rank = observed.alive().map(rank).max();
+    // Sidecars do not wait for a debug shell, which usually ignores the stop signal.
+    let is_ephemeral = |name: &str| ephemeral_containers(pod).iter().any(|c| c.name == name);
+    let awaited = observed.alive().filter(|c| !is_ephemeral(&c.name));
+    let next_rank = awaited.map(rank).max();
     for container in observed.alive() {
         let hook = Op::PreStop(container.id.clone());
         if now_ms >= deadline_ms
-            || (Some(rank(container)) == next_rank && !pod_state.is_in_flight(&hook))
+            || (Some(rank(container)) >= next_rank && !pod_state.is_in_flight(&hook))
         {
             request_stop(pod_state, decision, container, grace, &cause, now_ms);
             continue;

@@ -242,3 +242,18 @@ fn active_deadline_fails_the_pod() {
         (Some("Failed"), Some("DeadlineExceeded"))
     );
 }
+
+#[test]
+fn sidecar_does_not_wait_for_an_ephemeral_container() {
+    let spec = json!({
+        "initContainers": [{"name": "side", "restartPolicy": "Always"}],
+        "containers": [{"name": "a"}],
+        "ephemeralContainers": [{"name": "look"}],
+    });
+    let pod = deleted(pod_with(spec), 30);
+    let observed = observe(&pod, &[("side", 0, running()), ("look", 0, running())]);
+    let steps = steps(&pod, &observed, &ready_state());
+    let mut stopped = stops(&steps);
+    stopped.sort_unstable();
+    assert_eq!(stopped, [("look0", 30), ("side0", 30)]);
+}
