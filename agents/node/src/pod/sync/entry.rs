@@ -1,5 +1,6 @@
 //! The sync loop's record of one pod.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -66,6 +67,8 @@ pub(super) struct PodEntry {
     pub(super) pending_since_ms: Option<i64>,
     /// Replaced to tell the image pulls in flight that the pod no longer needs them.
     pub(super) pull_interest: Arc<()>,
+    /// The pulls that were in flight when an image changed. Their results are discarded.
+    pub(super) outdated_pulls: BTreeSet<Op>,
     pub(super) image_checks: ImageChecks,
 }
 
@@ -139,6 +142,7 @@ impl PodEntry {
             is_refreshing: false,
             pending_since_ms: needs_admission.then_some(now_ms),
             pull_interest: Arc::new(()),
+            outdated_pulls: BTreeSet::new(),
             image_checks: ImageChecks::default(),
         }
     }
@@ -220,6 +224,8 @@ impl PodEntry {
             |op: &Op| matches!(op, Op::Pull(name) if image(&pod, name) != image(&self.pod, name));
         if self.state.in_flight.iter().any(is_outdated) {
             self.pull_interest = Arc::new(());
+            self.outdated_pulls.clone_from(&self.state.in_flight);
+            self.outdated_pulls.retain(|op| matches!(op, Op::Pull(_)));
         }
         if let Some(sent) = &self.sent_status {
             let api_status = pod.status.take().unwrap_or_default();

@@ -495,6 +495,10 @@ impl SyncLoop {
         };
         if let Some(op) = op_for_step(&step) {
             entry.state.in_flight.remove(&op);
+            if entry.outdated_pulls.remove(&op) {
+                entry.dirty = true;
+                return;
+            }
         }
         if let Err(error) = &result {
             tracing::info!(

@@ -6,6 +6,7 @@ mod credential_providers;
 mod devices;
 mod node_object;
 mod probing;
+mod pulls;
 mod sessions;
 mod volumes;
 
@@ -36,6 +37,8 @@ struct InstrumentedEnv {
     wall_offset_ms: AtomicI64,
     /// Whether sleeps of ten minutes or more pass 100,000 times as fast.
     shortens_long_sleeps: AtomicBool,
+    /// A sleep of `Duration::MAX` lasts until this is true.
+    is_released: tokio::sync::watch::Sender<bool>,
 }
 
 impl Env for InstrumentedEnv {
@@ -47,6 +50,10 @@ impl Env for InstrumentedEnv {
 
     fn sleep(&self, d: Duration) -> BoxFuture<'static, ()> {
         self.sleeps.fetch_add(1, Ordering::Relaxed);
+        if d == Duration::MAX {
+            let mut is_released = self.is_released.subscribe();
+            return Box::pin(async move { _ = is_released.wait_for(|is_set| *is_set).await });
+        }
         let is_shortened = self.shortens_long_sleeps.load(Ordering::Relaxed) && d.as_secs() >= 600;
         self.system
             .sleep(if is_shortened { d / 100_000 } else { d })

@@ -1,0 +1,42 @@
+//! Tests of image pulls that take a long time.
+
+use super::containers::has_event;
+use super::*;
+
+/// Returns a node that pulls one image at a time, once the test sets `is_released`.
+async fn node_with_stalled_pulls() -> Fixture {
+    let mut fixture = Fixture::new().await;
+    fixture.stop().await;
+    let options = HollowOptions {
+        pull_delay: Duration::MAX,
+        ..HollowOptions::default()
+    };
+    fixture.runtime = Arc::new(HollowRuntime::new(fixture.env.clone(), options));
+    let mut config = fixture.config();
+    config.policy.max_parallel_image_pulls = Some(std::num::NonZero::<u16>::MIN);
+    fixture.start_with(config);
+    fixture
+}
+
+/// Adds a pod that is named after its image.
+async fn start_pull(fixture: &Fixture, name: &str) {
+    fixture.add_pod(name, single_container_spec(name), json!({}));
+    let is_pulling = |s: &FakeServer| has_event(s, &format!("Pulling image {name:?}"));
+    fixture.wait_until("the pull starts", is_pulling).await;
+}
+
+#[tokio::test]
+async fn pull_of_the_old_image_does_not_count_for_the_new_one() {
+    let fixture = node_with_stalled_pulls().await;
+    fixture.runtime.import_image("new");
+    start_pull(&fixture, "old").await;
+    fixture.server.update_state(|s| {
+        s.pods.get_mut("old").unwrap()["spec"] = single_container_spec("new");
+    });
+    let is_updated =
+        |s: &FakeServer| s.state().pods["old"]["status"]["containerStatuses"][0]["image"] == "new";
+    fixture.wait_until("the image changes", is_updated).await;
+    fixture.env.is_released.send_replace(true);
+    let is_pulled = |s: &FakeServer| has_event(s, "pulled image \"new\"");
+    fixture.wait_until("the image is pulled", is_pulled).await;
+}
