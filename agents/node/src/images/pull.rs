@@ -23,6 +23,7 @@ use crate::runtime::{PodRuntime, RuntimeError};
 /// Interval at which a pull checks that its pod still needs it, so that a stalled pull does not
 /// hold up others. It is long, because the pod's replacement often needs the same image.
 const ABANDON_CHECK_INTERVAL: Duration = Duration::from_secs(1_800);
+const ABANDONED: &str = "the pod no longer needs this pull";
 
 /// Registry credentials and the Secret that they come from.
 type Credentials = (AuthConfig, SecretFingerprint);
@@ -235,6 +236,7 @@ impl ImagePuller<'_> {
         );
         // Only now, so that a credential provider that hangs does not hold up other pulls.
         let _permit = self.limiter.acquire().await;
+        anyhow::ensure!(!(self.is_abandoned)(), ABANDONED);
         if has_secrets {
             self.pull_records.begin(self.runtime, image).await?;
         }
@@ -256,7 +258,7 @@ impl ImagePuller<'_> {
         loop {
             self.env.sleep(ABANDON_CHECK_INTERVAL).await;
             if (self.is_abandoned)() {
-                return RuntimeError::Timeout("the pod no longer needs this pull".into());
+                return RuntimeError::Timeout(ABANDONED.into());
             }
         }
     }

@@ -40,3 +40,18 @@ async fn pull_of_the_old_image_does_not_count_for_the_new_one() {
     let is_pulled = |s: &FakeServer| has_event(s, "pulled image \"new\"");
     fixture.wait_until("the image is pulled", is_pulled).await;
 }
+
+#[tokio::test]
+async fn queued_pull_of_a_deleted_pod_does_not_start() {
+    let fixture = node_with_stalled_pulls().await;
+    for name in ["first", "deleted", "last"] {
+        start_pull(&fixture, name).await;
+    }
+    fixture.server.delete_pod("deleted", 5);
+    let is_deleted = |s: &FakeServer| !s.state().pods.contains_key("deleted");
+    fixture.wait_until("the pod is deleted", is_deleted).await;
+    fixture.env.is_released.send_replace(true);
+    let is_running = |s: &FakeServer| phase(s, "last") == "Running";
+    fixture.wait_until("the last pod runs", is_running).await;
+    assert_eq!(fixture.runtime.image_status("deleted").await.unwrap(), None);
+}
