@@ -7,6 +7,7 @@ mod devices;
 mod node_object;
 mod probing;
 mod pulls;
+mod sandboxes;
 mod sessions;
 mod volumes;
 
@@ -191,6 +192,13 @@ impl Fixture {
             .map(|c| c.id)
             .collect()
     }
+}
+
+/// Returns the context of an agent that runs no sync loop.
+async fn node_context(config: &NodeConfig) -> Arc<crate::context::NodeContext> {
+    let client = kontiki_client::api::Client::new(&config.api, Arc::clone(&config.env)).unwrap();
+    let prepared = crate::agent::start::prepare_host(config, &client, &Arc::default()).await;
+    prepared.unwrap().1
 }
 
 fn phase(server: &FakeServer, uid: &str) -> String {

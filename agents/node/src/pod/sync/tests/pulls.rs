@@ -55,3 +55,28 @@ async fn queued_pull_of_a_deleted_pod_does_not_start() {
     fixture.wait_until("the last pod runs", is_running).await;
     assert_eq!(fixture.runtime.image_status("deleted").await.unwrap(), None);
 }
+
+#[tokio::test]
+async fn runtime_gets_hours_for_a_pull() {
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("cri.sock");
+    let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+    let runtime = crate::runtime::cri::CriRuntime::new(socket);
+    tokio::spawn(async move { runtime.pull_image("x", None, None).await });
+    let (sender, mut timeouts) = tokio::sync::mpsc::channel(1);
+    let service = hyper::service::service_fn(move |request: http::Request<_>| {
+        sender
+            .try_send(request.headers()["grpc-timeout"].clone())
+            .unwrap();
+        std::future::pending::<std::io::Result<http::Response<String>>>()
+    });
+    let stream = TokioIo::new(listener.accept().await.unwrap().0);
+    let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+    tokio::spawn(builder.serve_connection(stream, service));
+    assert_eq!(
+        timeouts.recv().await.unwrap(),
+        "86400000m",
+        "24 hours in ms"
+    );
+}
