@@ -222,7 +222,7 @@ pub struct ImageGcPolicy {
     pub high_threshold_percent: u8,
     /// Garbage collection frees space down to this disk usage.
     pub low_threshold_percent: u8,
-    /// An image that was used within this time is never removed.
+    /// An image that was used within this time is removed only under disk pressure.
     pub minimum_age: Duration,
 }
 

@@ -1001,10 +1001,10 @@ impl PodRuntime for HollowRuntime {
 
     fn remove_image<'a>(&'a self, image: &'a str) -> RuntimeFuture<'a, ()> {
         self.respond_now(|state, _| {
-            if state.images.remove(image).is_some() {
-                state.append_journal(&JournalRecord::ImageGone {
-                    name: image.to_owned(),
-                });
+            let mut names = state.images.keys();
+            if let Some(name) = names.find(|n| *n == image || image_id(n) == image).cloned() {
+                state.images.remove(&name);
+                state.append_journal(&JournalRecord::ImageGone { name });
             }
             Ok(())
         })
@@ -1068,9 +1068,11 @@ fn sandbox_state(sandbox: &Sandbox) -> wire::PodSandboxState {
 }
 
 fn image_to_cri(name: &str, size: u64) -> wire::Image {
+    let (repo_digests, repo_tags) = [name.to_owned()].into_iter().partition(|n| n.contains('@'));
     wire::Image {
         id: image_id(name),
-        repo_tags: vec![name.to_owned()],
+        repo_tags,
+        repo_digests,
         size,
         ..Default::default()
     }

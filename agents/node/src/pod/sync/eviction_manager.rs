@@ -44,7 +44,7 @@ const RECLAIM_DELAY: Duration = Duration::from_secs(2);
 /// How long emptying the trash may delay evictions, once for each time that the disk is low.
 const TRASH_TIMEOUT: Duration = Duration::from_secs(10);
 
-struct EvictionManager {
+pub(super) struct EvictionManager {
     ctx: Arc<NodeContext>,
     inputs: mpsc::Sender<SyncInput>,
     image_store: ImageStore,
@@ -65,12 +65,7 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, inputs: mpsc::Sender<SyncInput>) 
         }
         ctx.env.sleep(MONITORING_INTERVAL).await;
     };
-    let manager = EvictionManager {
-        ctx,
-        inputs,
-        image_store,
-        image_records: Mutex::default(),
-    };
+    let manager = EvictionManager::new(ctx, inputs, image_store);
     tokio::join!(
         manager.monitor_thresholds(),
         manager.monitor_storage_limits(),
@@ -79,6 +74,19 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, inputs: mpsc::Sender<SyncInput>) 
 }
 
 impl EvictionManager {
+    pub(super) fn new(
+        ctx: Arc<NodeContext>,
+        inputs: mpsc::Sender<SyncInput>,
+        image_store: ImageStore,
+    ) -> Self {
+        Self {
+            ctx,
+            inputs,
+            image_store,
+            image_records: Mutex::default(),
+        }
+    }
+
     async fn send_request(&self, request: EvictionRequest) {
         // The send fails only if the sync loop has stopped, which means that the agent is shutting
         // down.
@@ -210,7 +218,10 @@ impl EvictionManager {
 
     /// Takes the single least disruptive reclaim action. The next observation shows whether it was
     /// enough.
-    async fn reclaim(&self, met_thresholds: &[MetThreshold]) -> Result<(), RuntimeError> {
+    pub(super) async fn reclaim(
+        &self,
+        met_thresholds: &[MetThreshold],
+    ) -> Result<(), RuntimeError> {
         let snapshot = self.list_pods().await;
         if !snapshot.evicting.is_empty() {
             if met_thresholds.iter().any(|met| !met.soft) {
@@ -228,7 +239,12 @@ impl EvictionManager {
                         met.signal,
                         Signal::ImageFsAvailable | Signal::ImageFsInodesFree
                     );
-                if should_remove_images && self.remove_unused_images(&snapshot, i64::MAX).await? {
+                // Pulling a recently used image again costs less than evicting a pod.
+                if should_remove_images
+                    && self
+                        .remove_unused_images(&snapshot, i64::MAX, Duration::ZERO)
+                        .await?
+                {
                     return Ok(());
                 }
                 if !snapshot.finished.is_empty() {
@@ -313,7 +329,7 @@ impl EvictionManager {
                 0
             };
             if let Err(error) = self
-                .remove_unused_images(&self.list_pods().await, bytes_to_free)
+                .remove_unused_images(&self.list_pods().await, bytes_to_free, policy.minimum_age)
                 .await
             {
                 tracing::warn!(%error, "image garbage collection failed; retrying");
@@ -352,10 +368,11 @@ impl EvictionManager {
         &self,
         snapshot: &PodSnapshot,
         mut bytes_to_free: i64,
+        minimum_age: Duration,
     ) -> Result<bool, RuntimeError> {
-        let Some(policy) = self.ctx.policy.image_gc else {
+        if self.ctx.policy.image_gc.is_none() {
             return Ok(false);
-        };
+        }
         let runtime = &self.ctx.runtime;
         let mut image_records = self.image_records.lock().await;
         let mut names: BTreeSet<&String> = self.image_store.sandbox_image.iter().collect();
@@ -393,7 +410,7 @@ impl EvictionManager {
         for image in image_records.removable_images(
             runtime.list_images().await?,
             &used,
-            policy.minimum_age,
+            minimum_age,
             self.ctx.env.now_mono(),
         ) {
             if bytes_to_free <= 0 {
