@@ -232,6 +232,8 @@ impl EvictionManager {
         }
         let dedicated_image_fs = self.has_dedicated_image_fs().await;
         for met in met_thresholds {
+            let message = format!("Attempting to reclaim {}", met.signal.resource());
+            self.warn("EvictionThresholdMet", &message);
             let condition = met.signal.condition();
             if condition == PressureCondition::DiskPressure {
                 let should_remove_images = !dedicated_image_fs
@@ -314,27 +316,43 @@ impl EvictionManager {
         loop {
             self.ctx.env.sleep(IMAGE_GC_INTERVAL).await;
             self.report_images(&mut last_reported).await;
-            let Some(policy) = self.ctx.policy.image_gc else {
-                continue;
-            };
-            let Some(disk) = self.observe().await.remove(&Signal::ImageFsAvailable) else {
-                continue;
-            };
-            let bytes_above = |percent: u8| {
-                disk.capacity - disk.available - disk.capacity / 100 * i64::from(percent)
-            };
-            let bytes_to_free = if bytes_above(policy.high_threshold_percent) >= 0 {
-                bytes_above(policy.low_threshold_percent)
-            } else {
-                0
-            };
-            if let Err(error) = self
-                .remove_unused_images(&self.list_pods().await, bytes_to_free, policy.minimum_age)
-                .await
-            {
+            if let Err(error) = self.collect_images().await {
                 tracing::warn!(%error, "image garbage collection failed; retrying");
             }
         }
+    }
+
+    pub(super) async fn collect_images(&self) -> Result<(), RuntimeError> {
+        let Some(policy) = self.ctx.policy.image_gc else {
+            return Ok(());
+        };
+        let Some(disk) = self.observe().await.remove(&Signal::ImageFsAvailable) else {
+            return Ok(());
+        };
+        let bytes_above =
+            |percent: u8| disk.capacity - disk.available - disk.capacity / 100 * i64::from(percent);
+        let is_full = bytes_above(policy.high_threshold_percent) >= 0;
+        let bytes_to_free = if is_full {
+            bytes_above(policy.low_threshold_percent)
+        } else {
+            0
+        };
+        let has_removed = self
+            .remove_unused_images(&self.list_pods().await, bytes_to_free, policy.minimum_age)
+            .await?;
+        if is_full && !has_removed {
+            let message = format!(
+                "The image file system is more than {}% full, and no image can be removed",
+                policy.high_threshold_percent
+            );
+            self.warn("FreeDiskSpaceFailed", &message);
+        }
+        Ok(())
+    }
+
+    fn warn(&self, reason: &str, message: &str) {
+        let node = &self.ctx.node.node_name;
+        self.ctx.events.warn_node(node, reason, message);
     }
 
     /// Lists the largest images in the Node's status, for the scheduler. A failure is retried in

@@ -36,3 +36,15 @@ async fn recent_image_is_removed_before_a_pod_is_evicted() {
     manager.reclaim(&[DISK_IS_LOW]).await.unwrap();
     assert_eq!(fixture.runtime.list_images().await.unwrap(), []);
 }
+
+#[tokio::test]
+async fn low_disk_is_reported_in_events_of_the_node() {
+    let fixture = Fixture::new().await;
+    let manager = manager_without_pods(&fixture).await;
+    manager.collect_images().await.unwrap();
+    manager.reclaim(&[DISK_IS_LOW]).await.unwrap();
+    for reason in ["FreeDiskSpaceFailed", "EvictionThresholdMet"] {
+        let is_reported = |s: &FakeServer| containers::has_event(s, reason);
+        fixture.wait_until(reason, is_reported).await;
+    }
+}
