@@ -8,12 +8,13 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
-use nix::fcntl::{AT_FDCWD, OFlag, openat};
+use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat};
 use nix::sys::stat::{Mode, SFlag, fstat};
+use nix::unistd::fchownat;
 
 use crate::pod_spec::spec;
 
@@ -21,6 +22,8 @@ use crate::pod_spec::spec;
 /// bit, so that new files inherit the group.
 const FILE_MODE_BITS: u32 = 0o660;
 const DIR_MODE_BITS: u32 = 0o2770;
+/// A container can nest directories deeply enough to exhaust the agent's stack or file descriptors.
+const MAX_DEPTH: usize = 256;
 
 /// A pod's `fsGroup` and its change policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +51,13 @@ struct Refusals {
     last_error: Option<io::Error>,
 }
 
+impl Refusals {
+    fn add(&mut self, error: io::Error) {
+        self.count += 1;
+        self.last_error = Some(error);
+    }
+}
+
 impl FsGroup {
     /// Applies the group to `dir` and everything in it. Files that refuse the change, as on NFS
     /// with `root_squash`, are skipped with one warning.
@@ -64,7 +74,7 @@ impl FsGroup {
             return Ok(());
         }
         let mut refusals = Refusals::default();
-        self.apply_recursively(&root, &mut refusals)?;
+        self.apply_recursively(&root, 0, &mut refusals)?;
         if let Some(error) = refusals.last_error {
             tracing::warn!(
                 dir = %dir.display(),
@@ -78,18 +88,22 @@ impl FsGroup {
 
     /// Changes children before their parent, so that an interrupted walk leaves the root unchanged
     /// and `OnRootMismatch` does not skip the next one.
-    fn apply_recursively(self, fd: &OwnedFd, refusals: &mut Refusals) -> io::Result<()> {
+    fn apply_recursively(
+        self,
+        fd: &OwnedFd,
+        depth: usize,
+        refusals: &mut Refusals,
+    ) -> io::Result<()> {
         let stat = fstat(fd)?;
         let kind = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT;
-        if kind == SFlag::S_IFLNK {
-            return Ok(());
-        }
         let path = proc_fd_path(fd);
-        if kind == SFlag::S_IFDIR {
+        if kind == SFlag::S_IFDIR && depth == MAX_DEPTH {
+            refusals.add(io::Error::other("directories are nested too deeply"));
+        } else if kind == SFlag::S_IFDIR {
             for entry in std::fs::read_dir(&path)? {
                 match open_no_follow(Some(fd), &entry?.file_name()) {
                     Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                    child => self.apply_recursively(&child?, refusals)?,
+                    child => self.apply_recursively(&child?, depth + 1, refusals)?,
                 }
             }
         }
@@ -101,16 +115,16 @@ impl FsGroup {
             };
         let mut result = Ok(());
         if stat.st_gid != self.gid {
-            result = chown(&path, None, Some(self.gid));
+            let flags = AtFlags::AT_EMPTY_PATH | AtFlags::AT_SYMLINK_NOFOLLOW;
+            result = fchownat(fd, "", None, Some(self.gid.into()), flags).map_err(io::Error::from);
         }
         // `chown` clears the setuid and setgid bits.
-        if stat.st_gid != self.gid || stat.st_mode & 0o7777 != mode {
+        if kind != SFlag::S_IFLNK && (stat.st_gid != self.gid || stat.st_mode & 0o7777 != mode) {
             result =
                 std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).and(result);
         }
         if let Err(error) = result {
-            refusals.count += 1;
-            refusals.last_error = Some(error);
+            refusals.add(error);
         }
         Ok(())
     }
@@ -170,6 +184,7 @@ mod tests {
         assert_eq!(stat(&volume.join("sub/file")), (gid, 0o660));
         assert_eq!(stat(&volume.join("sub")), (gid, 0o2775));
         assert_eq!(stat(&outside), before, "symlinks are not followed");
+        assert_eq!(volume.join("link").symlink_metadata().unwrap().gid(), gid);
         // With `OnRootMismatch`, later changes are left alone if the root directory matches.
         mode(&volume.join("sub/file"), 0o600);
         FsGroup {
@@ -186,5 +201,20 @@ mod tests {
         .apply_to(&volume)
         .unwrap();
         assert_eq!(stat(&volume.join("sub/file")), (gid, 0o660));
+    }
+
+    #[test]
+    fn walk_has_a_bounded_depth() {
+        let dir = tempfile::tempdir().unwrap();
+        let deepest = dir.path().join("d/".repeat(300));
+        std::fs::create_dir_all(&deepest).unwrap();
+        std::fs::set_permissions(&deepest, std::fs::Permissions::from_mode(0o700)).unwrap();
+        let group = FsGroup {
+            gid: nix::unistd::getgid().as_raw(),
+            on_root_mismatch: false,
+        };
+        group.apply_to(dir.path()).unwrap();
+        let group_bits = |path: &Path| path.metadata().unwrap().mode() & 0o070;
+        assert_eq!([group_bits(dir.path()), group_bits(&deepest)], [0o070, 0]);
     }
 }
