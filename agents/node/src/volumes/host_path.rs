@@ -98,7 +98,10 @@ fn create_with_mode(path: &str, mode: u32, is_directory: bool) -> io::Result<()>
     if is_directory {
         std::fs::create_dir_all(path)?;
     } else {
-        std::fs::File::create_new(path)?;
+        std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(path)?;
     }
     std::fs::set_permissions(Path::new(path), std::fs::Permissions::from_mode(mode))
 }
@@ -141,5 +144,14 @@ mod tests {
         check_or_create(&path("new/dir"), "DirectoryOrCreate").unwrap();
         check_or_create(&path("new/file"), "FileOrCreate").unwrap();
         assert_eq!((mode("new/dir"), mode("new/file")), (0o755, 0o644));
+    }
+
+    #[test]
+    fn file_is_created_behind_a_dangling_symlink() {
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink("file", &link).unwrap();
+        check_or_create(link.to_str().unwrap(), "FileOrCreate").unwrap();
+        assert!(dir.path().join("file").is_file());
     }
 }
