@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use kontiki_base::local_storage;
+use kontiki_control::controllers::storage::pv_helpers;
 use kontiki_control::meta;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +21,7 @@ use crate::host::command;
 use crate::host::paths::RootDir;
 
 const DEFAULT_FS_TYPE: &str = "ext4";
+const OPTIONS_ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
 
 /// Keeps two pods from formatting the same device.
 static SOURCE_LOCKS: KeyedLocks = KeyedLocks::new();
@@ -36,6 +39,21 @@ pub(super) struct LocalMount {
     read_only: bool,
 }
 
+/// The deprecated annotation takes precedence. The built-in provisioner's volumes have no options.
+fn mount_options(pv: &PersistentVolume) -> Vec<String> {
+    let provisioner = meta::annotation(&pv.metadata, pv_helpers::PROVISIONED_BY);
+    match meta::annotation(&pv.metadata, OPTIONS_ANNOTATION) {
+        Some(list) if provisioner != Some(local_storage::PROVISIONER) => {
+            list.split_terminator(',').map(str::to_owned).collect()
+        }
+        _ => pv
+            .spec
+            .as_ref()
+            .and_then(|s| s.mount_options.clone())
+            .unwrap_or_default(),
+    }
+}
+
 impl LocalMount {
     /// Returns the mount that a PV at `path` needs, if any.
     pub(super) async fn for_pv(
@@ -46,9 +64,7 @@ impl LocalMount {
         root_dir: &RootDir,
     ) -> anyhow::Result<Option<Self>> {
         let spec = pv.spec.as_ref();
-        let options = spec
-            .and_then(|s| s.mount_options.clone())
-            .unwrap_or_default();
+        let options = mount_options(pv);
         let metadata = blocking::probe_volume(path, Path::metadata).await;
         let metadata = metadata.with_context(|| path.display().to_string())?;
         let is_device = metadata.file_type().is_block_device();

@@ -184,3 +184,23 @@ async fn gid_annotation_adds_one_supplemental_group() {
         assert_eq!(security.map(|s| s.supplemental_groups), expected);
     }
 }
+
+#[tokio::test]
+async fn mount_options_can_come_from_the_beta_annotation() {
+    if !enter_mount_namespace() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = fixture_with_pv(json!({"local": {"path": dir.path()}}), 7).await;
+    fixture.server.update_state(|state| {
+        let pv = state.objects.get_mut("persistentvolumes//pvc-1").unwrap();
+        pv["metadata"]["annotations"]["volume.beta.kubernetes.io/mount-options"] =
+            json!("nodev,noexec");
+    });
+    fixture.prepare().await;
+    let flags = statvfs(&*fixture.container_mounts().await[0].0)
+        .unwrap()
+        .flags();
+    fixture.remove().await;
+    assert!(flags.contains(FsFlags::ST_NOEXEC | FsFlags::ST_NODEV));
+}
