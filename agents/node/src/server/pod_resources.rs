@@ -49,6 +49,20 @@ fn route_v1alpha1(mut request: http::Request<Body>) -> http::Request<Body> {
     request
 }
 
+/// The kubelet sends exactly one device in each entry, and clients may rely on that.
+fn one_per_device(resources: Vec<wire::ContainerDevices>) -> Vec<wire::ContainerDevices> {
+    let entries = resources.into_iter().flat_map(|resource| {
+        resource
+            .device_ids
+            .into_iter()
+            .map(move |id| wire::ContainerDevices {
+                resource_name: resource.resource_name.clone(),
+                device_ids: vec![id],
+            })
+    });
+    entries.collect()
+}
+
 impl PodResourcesService {
     /// Serves the socket. Returns only after logging a failure.
     pub(crate) async fn serve(self) {
@@ -80,9 +94,10 @@ impl PodResourcesService {
         let sidecars = init_containers(pod).iter().filter(|c| is_sidecar(c));
         let mut described = Vec::new();
         for container in Vec::from_iter(sidecars.chain(containers(pod))) {
+            let allocated = devices::allocated_devices(&self.root_dir, pod, container).await?;
             described.push(wire::ContainerResources {
                 name: container.name.clone(),
-                devices: devices::allocated_devices(&self.root_dir, pod, container).await?,
+                devices: one_per_device(allocated),
                 dynamic_resources: devices::dra::claimed_devices(&self.root_dir, pod, container)
                     .await?,
             });
@@ -114,7 +129,7 @@ impl PodResourcesLister for PodResourcesService {
         &self,
         _: Request<wire::AllocatableResourcesRequest>,
     ) -> Result<Response<wire::AllocatableResourcesResponse>, Status> {
-        let devices = self.inventory.allocatable_devices();
+        let devices = one_per_device(self.inventory.allocatable_devices());
         Ok(Response::new(wire::AllocatableResourcesResponse {
             devices,
         }))
@@ -170,7 +185,7 @@ mod tests {
             service.pod_registry.upsert(name, &pod, &Arc::default());
         }
         let allocation = json!([
-            {"container": "c", "resource": "a.io/gpu", "ids": ["1"], "sandbox": "", "needs": []},
+            {"container": "c", "resource": "a.io/gpu", "ids": ["1", "2"], "sandbox": "", "needs": []},
         ]);
         let device = json!({"requests": [], "names": ["a.io/nic=0"], "pool": "p", "device": "0"});
         let claims = json!([
@@ -193,6 +208,7 @@ mod tests {
             panic!("{pod:?}");
         };
         assert_eq!(c.devices[0].device_ids, ["1"]);
+        assert_eq!(c.devices[1].device_ids, ["2"]);
         let claimed = &c.dynamic_resources[0].claim_resources[0];
         assert_eq!(
             [
