@@ -17,14 +17,21 @@ use kontiki_proto::device::{self as wire, ContainerAllocateResponse};
 use kontiki_proto::pod_resources::ContainerDevices;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedMutexGuard;
 
 use super::inventory::{DeviceInventory, PluginResource};
+use crate::host::blocking::{self, KeyedLocks};
+use crate::host::checkpoint;
 use crate::host::paths::{RootDir, pod_dir};
-use crate::host::{blocking, checkpoint};
 use crate::pod_spec::{containers, init_containers, is_sidecar, resources};
 
 const CHECKPOINT_FILE: &str = "devices.json";
 const PLUGIN_UNAVAILABLE: &str = "the device plugin is not running on this node";
+
+/// Held while a pod's checkpoint is updated.
+static POD_LOCKS: KeyedLocks = KeyedLocks::new();
+/// Held from the selection of a resource's devices until they are in a checkpoint.
+static RESOURCE_LOCKS: KeyedLocks = KeyedLocks::new();
 
 /// The devices of one resource that are allocated to one container.
 #[derive(Debug, Serialize, Deserialize)]
@@ -119,7 +126,7 @@ pub(crate) async fn allocate_pod(
     for c in init_containers(pod).iter().chain(containers(pod)) {
         requests.extend(device_requests(inventory, pod, c));
     }
-    satisfy(inventory, root_dir, pod, &requests, "").await?;
+    satisfy(root_dir, pod, &requests, "").await?;
     Ok(())
 }
 
@@ -136,21 +143,15 @@ pub(crate) async fn allocate(
     sandbox: &str,
 ) -> anyhow::Result<Vec<ContainerAllocateResponse>> {
     let requests = device_requests(inventory, pod, c);
-    let allocations = satisfy(inventory, root_dir, pod, &requests, sandbox).await?;
+    let allocations = satisfy(root_dir, pod, &requests, sandbox).await?;
     let mut responses = Vec::new();
     for request in &requests {
         let allocation = request
             .find_in(&allocations)
             .expect("every request was satisfied");
-        if let Some((mut client, options)) = request.offered.plugin.clone()
-            && options.pre_start_required
-        {
-            let devices_ids = allocation.ids.clone();
-            let message = with_rpc_timeout(wire::PreStartContainerRequest { devices_ids });
-            client
-                .pre_start_container(message)
+        if request.offered.requires_pre_start {
+            pre_start(request, allocation.ids.clone())
                 .await
-                .map_err(plugin_error)
                 .with_context(|| format!("cannot initialize {}", request.resource))?;
         }
         responses.push(ContainerAllocateResponse::decode(&*allocation.needs)?);
@@ -158,10 +159,16 @@ pub(crate) async fn allocate(
     Ok(responses)
 }
 
+async fn pre_start(request: &DeviceRequest<'_>, devices_ids: Vec<String>) -> anyhow::Result<()> {
+    let (mut client, _) = request.offered.plugin.clone().context(PLUGIN_UNAVAILABLE)?;
+    let message = with_rpc_timeout(wire::PreStartContainerRequest { devices_ids });
+    let response = client.pre_start_container(message).await;
+    response.map(drop).map_err(plugin_error)
+}
+
 /// Allocates devices for the requests that have none in `sandbox`, and returns the pod's new
 /// checkpoint.
 async fn satisfy(
-    inventory: &DeviceInventory,
     root_dir: &RootDir,
     pod: &Pod,
     requests: &[DeviceRequest<'_>],
@@ -170,24 +177,22 @@ async fn satisfy(
     if requests.is_empty() {
         return Ok(Vec::new());
     }
-    let _guard = inventory.allocation_lock.lock().await;
     let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
+    let _guard = POD_LOCKS.lock(dir.as_ref()).await;
     let (mut own, previous): (Vec<_>, Vec<_>) = load_allocations(&dir)
         .await?
         .into_iter()
         .partition(|a| a.sandbox.is_empty() || a.sandbox == sandbox);
-    let mut is_changed = false;
-    for request in requests {
-        if request.find_in(&own).is_some() {
-            continue;
-        }
+    let missing = Vec::from_iter(requests.iter().filter(|r| r.find_in(&own).is_none()));
+    let _guards = lock_resources(root_dir, &missing).await;
+    let mut is_changed = !missing.is_empty();
+    for request in missing {
         let taken = devices_of_other_pods(root_dir, &dir, request.resource).await?;
         let candidates = Candidates::new(request, pod, &own, &previous, taken);
         let allocation = allocate_from(request, candidates).await;
         own.push(allocation.with_context(|| {
             format!("cannot allocate {} of {}", request.count, request.resource)
         })?);
-        is_changed = true;
     }
     for allocation in own.iter_mut().filter(|a| a.sandbox != sandbox) {
         allocation.sandbox = sandbox.to_owned();
@@ -197,6 +202,19 @@ async fn satisfy(
         checkpoint::save(&dir.join(CHECKPOINT_FILE), &own).await?;
     }
     Ok(own)
+}
+
+/// Locks the resources in sorted order, so that two pods cannot deadlock.
+async fn lock_resources(
+    root_dir: &RootDir,
+    requests: &[&DeviceRequest<'_>],
+) -> Vec<OwnedMutexGuard<()>> {
+    let keys = BTreeSet::from_iter(requests.iter().map(|r| root_dir.join(r.resource)));
+    let mut guards = Vec::new();
+    for key in keys {
+        guards.push(RESOURCE_LOCKS.lock(key.as_ref()).await);
+    }
+    guards
 }
 
 async fn devices_of_other_pods(

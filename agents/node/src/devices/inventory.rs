@@ -1,6 +1,7 @@
 //! The devices that the node's device plugins advertise.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use kontiki_proto::device::DevicePluginOptions;
@@ -22,6 +23,8 @@ pub(super) const RESOURCES_CHECKPOINT_FILE: &str = "device-resources.json";
 pub(super) struct PluginResource {
     /// `None` while the plugin is disconnected.
     pub(super) plugin: Option<(DevicePluginClient<Channel>, DevicePluginOptions)>,
+    /// Whether the plugin has asked for `PreStartContainer`, even if it is disconnected now.
+    pub(super) requires_pre_start: bool,
     /// Whether each device is healthy, by device ID.
     pub(super) devices: BTreeMap<String, bool>,
 }
@@ -43,6 +46,26 @@ pub(super) struct PluginSockets {
     /// The socket in `plugins_registry`, unless the plugin has registered at `kubelet.sock`.
     pub(super) registration: Option<PathBuf>,
     pub(super) endpoint: PathBuf,
+    /// The inode and modification time of the endpoint, if it existed at registration.
+    endpoint_id: Option<(u64, i64, i64)>,
+}
+
+impl PluginSockets {
+    pub(super) async fn new(registration: Option<PathBuf>, endpoint: PathBuf) -> Self {
+        let metadata = tokio::fs::metadata(&endpoint).await.ok();
+        Self {
+            registration,
+            endpoint,
+            endpoint_id: metadata.map(|m| (m.ino(), m.mtime(), m.mtime_nsec())),
+        }
+    }
+
+    /// Returns whether this plugin has created a new socket in place of that of `old`.
+    pub(super) fn replaces(&self, old: &Self) -> bool {
+        self.endpoint == old.endpoint
+            && old.endpoint_id.is_some()
+            && self.endpoint_id != old.endpoint_id
+    }
 }
 
 /// The node's device plugins, by resource name, and its DRA drivers.
@@ -55,8 +78,6 @@ pub(crate) struct DeviceInventory {
     pub(super) dra_health: DraHealth,
     /// Held while a resource is added to the checkpoint.
     pub(super) registration_lock: Mutex<()>,
-    /// Held while devices are selected and allocated.
-    pub(super) allocation_lock: Mutex<()>,
 }
 
 impl DeviceInventory {

@@ -85,10 +85,8 @@ impl Registration for RegistrationHandler {
         let request = request.into_inner();
         validate_request(&request).map_err(|e| Status::invalid_argument(format!("{e:#}")))?;
         let dir = self.root_dir.join(SOCKET_DIR);
-        let sockets = PluginSockets {
-            registration: None,
-            endpoint: dir.join(request.endpoint.trim_start_matches('/')),
-        };
+        let endpoint = dir.join(request.endpoint.trim_start_matches('/'));
+        let sockets = PluginSockets::new(None, endpoint).await;
         add_plugin(
             &self.inventory,
             &self.root_dir,
@@ -114,10 +112,7 @@ pub(crate) async fn register_plugin(
     match info.r#type.as_str() {
         "DevicePlugin" => {
             validate_plugin(&info.name, &info.supported_versions)?;
-            let sockets = PluginSockets {
-                registration: Some(socket.to_owned()),
-                endpoint: endpoint.to_owned(),
-            };
+            let sockets = PluginSockets::new(Some(socket.to_owned()), endpoint.to_owned()).await;
             Ok(add_plugin(inventory, root_dir, &info.name, sockets).await?)
         }
         "DRAPlugin" => {
@@ -150,20 +145,26 @@ async fn add_plugin(
 ) -> Result<(), Status> {
     let _guard = inventory.registration_lock.lock().await;
     let mut names: BTreeSet<String> = inventory.resources.borrow().keys().cloned().collect();
-    names.insert(name.to_owned());
+    let is_new = names.insert(name.to_owned());
     if names.len() > limits::MAX_DEVICE_PLUGINS {
         return Err(Status::resource_exhausted(format!(
             "too many device plugin resources on this node: remove unused ones from \
              {RESOURCES_CHECKPOINT_FILE}"
         )));
     }
-    checkpoint::save(&root_dir.data_dir().join(RESOURCES_CHECKPOINT_FILE), &names)
-        .await
-        .map_err(|e| Status::internal(e.to_string()))?;
+    if is_new {
+        checkpoint::save(&root_dir.data_dir().join(RESOURCES_CHECKPOINT_FILE), &names)
+            .await
+            .map_err(|e| Status::internal(e.to_string()))?;
+    }
     inventory
         .resources
         .send_modify(|resources| _ = resources.entry(name.to_owned()).or_default());
     inventory.plugins.send_modify(|plugins| {
+        // A renamed resource would otherwise reconnect, and offer the same devices.
+        for other in plugins.values() {
+            other.send_if_modified(|old| old.take_if(|old| sockets.replaces(old)).is_some());
+        }
         let plugin = plugins.entry(name.to_owned()).or_default();
         plugin.send_replace(Some(sockets));
     });
@@ -252,6 +253,7 @@ async fn list_and_watch_devices(
                 name.to_owned(),
                 PluginResource {
                     plugin: Some((client.clone(), options)),
+                    requires_pre_start: options.pre_start_required,
                     devices,
                 },
             )

@@ -25,16 +25,20 @@ async fn node_with_plugin(endpoint: &str) -> (TestNode, FakePlugin) {
     let node = TestNode::start(tempfile::tempdir().unwrap()).await;
     let path = node.root.join(format!("device-plugins/{endpoint}"));
     let plugin = FakePlugin::serve(&path, "", "", "");
+    register(&node, endpoint, RESOURCE).await;
+    expect_allocatable(&node, 4).await;
+    (node, plugin)
+}
+
+async fn register(node: &TestNode, endpoint: &str, resource: &str) {
     let request = wire::RegisterRequest {
         version: "v1beta1".into(),
         endpoint: endpoint.into(),
-        resource_name: RESOURCE.into(),
+        resource_name: resource.into(),
         options: None,
     };
     let mut client = RegistrationClient::new(socket::channel(&node.root.join(DEVICE_SOCKET)));
     client.register(request).await.unwrap();
-    expect_allocatable(&node, 4).await;
-    (node, plugin)
 }
 
 fn container(name: &str, count: usize) -> Value {
@@ -198,4 +202,79 @@ fn corrupt_list_of_resources_does_not_stop_the_agent() {
     std::fs::write(dir.path().join("device-resources.json"), "[").unwrap();
     let inventory = devices::DeviceInventory::default();
     inventory.restore_from_checkpoint(dir.path()).unwrap();
+}
+
+#[tokio::test]
+async fn renamed_plugin_offers_its_devices_only_under_the_new_name() {
+    let (node, plugin) = node_with_plugin("gpu.sock").await;
+    register(&node, "gpu.sock", "a.io/alias").await;
+    expect_allocatable(&node, 8).await;
+    plugin.stop();
+    expect_allocatable(&node, 0).await;
+    let path = node.root.join("device-plugins/gpu.sock");
+    std::fs::rename(&path, path.with_extension("old")).unwrap();
+    FakePlugin::serve(&path, "", "", "");
+    expect_allocatable(&node, 8).await;
+    register(&node, "gpu.sock", "a.io/renamed").await;
+    eventually("only the new name has devices", async || {
+        let mut resources = node.inventory.allocatable_devices();
+        resources.retain(|r| !r.device_ids.is_empty());
+        resources
+            .iter()
+            .map(|r| &r.resource_name)
+            .eq(["a.io/renamed"])
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn known_plugin_registers_while_the_checkpoint_cannot_be_written() {
+    let (node, _plugin) = node_with_plugin("gpu.sock").await;
+    std::fs::create_dir(node.root.join("device-resources.json~")).unwrap();
+    register(&node, "gpu.sock", RESOURCE).await;
+}
+
+#[tokio::test]
+async fn container_waits_for_a_plugin_that_must_initialize_its_devices() {
+    let (node, plugin) = node_with_plugin("gpu.sock").await;
+    let pod = pod("p", &[], &[container("c", 1)]);
+    start(&node, &pod, "c", "s1").await;
+    plugin.stop();
+    expect_allocatable(&node, 0).await;
+    let c = find_container(&pod, "c").unwrap();
+    let result = devices::allocate(&node.inventory, &node.root, &pod, c, "s1").await;
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        "cannot initialize a.io/gpu"
+    );
+}
+
+#[tokio::test]
+async fn hung_allocation_does_not_delay_the_devices_of_other_plugins() {
+    let (node, _plugin) = node_with_plugin("gpu.sock").await;
+    let path = node.root.join("plugins_registry/hung.sock");
+    let hung = FakePlugin::serve(&path, "DevicePlugin", "a.io/hung", "v1beta1");
+    expect_allocatable(&node, 8).await;
+    let waiting = json!({"name": "c", "resources": {"limits": {"a.io/hung": "1"}}});
+    let waiting = pod("p", &[], &[waiting]);
+    let other = async {
+        hung.expect_call("allocate d").await;
+        let pod = pod("q", &[], &[container("c", 1)]);
+        eventually("the other pod gets its device", async || {
+            create_sandbox(&node, &pod).await.is_ok()
+        })
+        .await;
+        hung.stop();
+    };
+    tokio::join!(create_sandbox(&node, &waiting), other)
+        .0
+        .unwrap();
+}
+
+#[tokio::test]
+async fn concurrent_pods_get_different_devices() {
+    let (node, _plugin) = node_with_plugin("gpu.sock").await;
+    let pods = ["p", "q", "r"].map(|uid| pod(uid, &[], &[container("c", 2)]));
+    let results = futures::future::join_all(pods.iter().map(|pod| create_sandbox(&node, pod)));
+    assert_eq!(results.await.iter().flatten().count(), 2);
 }

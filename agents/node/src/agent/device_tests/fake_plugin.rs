@@ -95,7 +95,7 @@ impl Registration for FakePlugin {
     }
 }
 
-/// Offers the devices `a` to `d`, and prefers `d`.
+/// Offers the devices `a` to `d`, and prefers `d`. As `a.io/hung`, it hangs in `Allocate`.
 #[tonic::async_trait]
 impl DevicePlugin for FakePlugin {
     type ListAndWatchStream = tonic::codegen::BoxStream<device::ListAndWatchResponse>;
@@ -153,7 +153,11 @@ impl DevicePlugin for FakePlugin {
         let response = device::AllocateResponse {
             container_responses: vec![Default::default()],
         };
-        self.reply(format!("allocate {ids}"), response)
+        let reply = self.reply(format!("allocate {ids}"), response);
+        if self.info.name == "a.io/hung" {
+            self.clone().stopped().await;
+        }
+        reply
     }
 
     async fn pre_start_container(
