@@ -119,7 +119,7 @@ pub(super) async fn load_record(target: &Path) -> io::Result<Option<VolumeRecord
 }
 
 /// A volume's directory and its record, or the reason why the record cannot be read.
-type ReadRecord = io::Result<(PathBuf, VolumeRecord)>;
+pub(super) type ReadRecord = io::Result<(PathBuf, VolumeRecord)>;
 
 /// Returns the CSI volumes of one pod.
 pub(super) fn pod_records(pod_dir: &Path) -> io::Result<Vec<ReadRecord>> {

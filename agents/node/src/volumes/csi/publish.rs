@@ -318,7 +318,9 @@ pub(in crate::volumes) async fn publish(
         Box::pin(limits::refresh(&driver.name, node_name, root_dir, client)).await;
     }
     let request = request?;
-    if let Some(staged) = record.staged_volume() {
+    if let Some(staged) = record.staged_volume()
+        && !is_mounted_for_a_pod(&staged.path, root_dir).await?
+    {
         let request = stage_request(source, &request, client).await?;
         staging::stage(&driver, &staged, request, root_dir).await?;
     }
@@ -342,6 +344,22 @@ pub(in crate::volumes) async fn publish(
         && allows_fs_group(params, &driver_spec)
         && !capabilities.contains(&NodeCapability::VolumeMountGroup);
     Ok((record.target(&volume_dir), applies_fs_group))
+}
+
+/// Returns whether a pod has a working mount of the volume at `staging_path`, which proves that it
+/// is staged. A driver may refuse to stage it again, for example with another `fsGroup`.
+async fn is_mounted_for_a_pod(staging_path: &Path, root_dir: &RootDir) -> io::Result<bool> {
+    for (dir, record) in in_use::all_records(root_dir).await?.into_iter().flatten() {
+        if !record.waiting
+            && record.staging.as_deref() == Some(staging_path)
+            && !blocking::probe_volume(&record.target(&dir), is_unmounted)
+                .await
+                .unwrap_or(true)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Calls `NodePublishVolume`, and records whether the pod's teardown must undo that.
@@ -535,28 +553,31 @@ async fn service_account_tokens(
     Ok((!tokens.is_null()).then(|| tokens.to_string()))
 }
 
-/// Unpublishes all CSI volumes of a pod.
+/// Unpublishes all CSI volumes of a pod, independently of each other.
 ///
 /// # Errors
 /// Fails if a driver call fails. The pod's files are kept until it succeeds.
 pub(in crate::volumes) async fn unpublish(root_dir: &RootDir, pod_path: &Path) -> io::Result<()> {
-    for entry in blocking::with_path(pod_path, in_use::pod_records).await? {
-        let (volume_dir, record) = entry?;
-        let _guard = in_use::lock_volume(&record.volume).await;
-        if !record.waiting {
-            unpublish_one(root_dir, &volume_dir, &record).await?;
-            // Earlier versions staged volumes without recording that.
-            if let Some(staged) = record.staged_volume() {
-                staging::record(&staged, root_dir).await?;
-            }
+    let records = blocking::with_path(pod_path, in_use::pod_records).await?;
+    let tasks = Vec::from_iter(records.into_iter().map(|entry| tear_down(root_dir, entry)));
+    futures::future::join_all(tasks).await.into_iter().collect()
+}
+
+async fn tear_down(root_dir: &RootDir, entry: in_use::ReadRecord) -> io::Result<()> {
+    let (volume_dir, record) = entry?;
+    let _guard = in_use::lock_volume(&record.volume).await;
+    if !record.waiting {
+        unpublish_one(root_dir, &volume_dir, &record).await?;
+        // Earlier versions staged volumes without recording that.
+        if let Some(staged) = record.staged_volume() {
+            staging::record(&staged, root_dir).await?;
         }
-        if let Some(target) = &record.block_target {
-            blocking::change_volume(target, remove_block_target).await?;
-        }
-        // Remove the record last, so that an interrupted teardown starts over.
-        tokio::fs::remove_file(volume_dir.join(RECORD_FILE)).await?;
     }
-    Ok(())
+    if let Some(target) = &record.block_target {
+        blocking::change_volume(target, remove_block_target).await?;
+    }
+    // Remove the record last, so that an interrupted teardown starts over.
+    tokio::fs::remove_file(volume_dir.join(RECORD_FILE)).await
 }
 
 /// Removes what a driver has left at a target path, and the PV's directory after its last pod.

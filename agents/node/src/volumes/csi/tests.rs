@@ -137,7 +137,7 @@ impl Node for FakeDriver {
         let request = request.into_inner();
         assert!(Path::new(&request.target_path).is_dir());
         self.record_call(format!("unpublish {}", request.volume_id));
-        Ok(Response::new(wire::NodeUnpublishVolumeResponse {}))
+        self.respond("unpublish")
     }
 
     async fn node_get_volume_stats(

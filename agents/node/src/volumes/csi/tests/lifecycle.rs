@@ -366,3 +366,38 @@ async fn withdrawn_driver_leaves_only_its_labels_and_is_not_refreshed() {
     assert!(metadata["annotations"]["csi.volume.kubernetes.io/nodeid"].is_null());
     assert_eq!(metadata["labels"]["example.com/rack"], "r1");
 }
+
+#[tokio::test]
+async fn failing_unpublish_does_not_skip_the_other_volumes_of_its_pod() {
+    let f = Fixture::new().await;
+    for name in ["a", "b"] {
+        let dir = f
+            .root_dir
+            .join("pods/p/volumes/kubernetes.io~csi")
+            .join(name);
+        std::fs::create_dir_all(dir.join("mount")).unwrap();
+        let record = json!({"driver": "disks.example.com", "volume": name});
+        std::fs::write(dir.join("vol_data.json"), record.to_string()).unwrap();
+    }
+    f.fail(Some(("unpublish", Code::Internal)));
+    remove(&f.root_dir, "p").await.unwrap_err();
+    assert_eq!(f.calls("unpublish"), 2);
+}
+
+#[tokio::test]
+async fn volume_is_not_staged_again_while_a_pod_has_it_mounted() {
+    use nix::mount::{MsFlags, mount, umount};
+    if !crate::volumes::isolation_tests::enter_mount_namespace() {
+        return;
+    }
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    let target = f.root_dir.join("pods/p/volumes/kubernetes.io~csi/pv/mount");
+    let tmpfs = Some("tmpfs");
+    mount(tmpfs, &target, tmpfs, MsFlags::empty(), None::<&str>).unwrap();
+    f.prepare(&pod("q")).await.unwrap();
+    umount(&target).unwrap();
+    assert_eq!([f.calls("stage"), f.calls("publish")], [1, 2]);
+    f.prepare(&pod("after-reboot")).await.unwrap();
+    assert_eq!(f.calls("stage"), 2);
+}
