@@ -244,10 +244,14 @@ async fn update_csi_node(
         .as_array()
         .cloned()
         .unwrap_or_default();
+    let owner_uid = &object["metadata"]["ownerReferences"][0]["uid"];
+    let mut has_changes = *owner_uid != owner["uid"];
+    // An earlier Node with this name may have been another machine, with other drivers.
+    let is_inherited = has_changes && !owner_uid.is_null();
     let mut entries = stored.clone();
     entries.retain(|entry| {
         let change = drivers.get(entry["name"].as_str().unwrap_or_default());
-        change.is_none_or(|info| {
+        change.map_or(!is_inherited, |info| {
             info.as_ref()
                 .is_some_and(|info| info.has_identity_of(entry))
         })
@@ -258,7 +262,6 @@ async fn update_csi_node(
         object["spec"]["drivers"] = json!(entries);
         object = client.update(Kind::CSINode, "", &object).await?.parse()?;
     }
-    let mut has_changes = object["metadata"]["ownerReferences"][0]["uid"] != owner["uid"];
     for new in desired {
         match entries.iter_mut().find(|old| old["name"] == new["name"]) {
             Some(old) if old["allocatable"] == new["allocatable"] => continue,

@@ -71,8 +71,12 @@ pub(super) async fn run_plugin_watcher(ctx: &VolumeContext<'_>) {
     watch_sockets(registration, ctx.env.as_ref()).await;
 }
 
-/// The driver name of each registered socket.
-type RegisteredSockets = BTreeMap<PathBuf, (SocketId, String)>;
+pub(super) struct Plugin {
+    pub(super) name: String,
+    csi_driver: Option<Driver>,
+}
+
+type RegisteredSockets = BTreeMap<(PathBuf, SocketId), Plugin>;
 
 /// The back-off of a socket whose registration has failed. The first retry has no delay, because
 /// the plugin may not have been ready yet.
@@ -117,19 +121,19 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
                 let deregister = async {
                     let is_present = |path: &Path| present.contains_key(path);
                     devices::retain_plugins(registration.devices, is_present).await;
-                    deregister_missing(registration, &mut registered, &present).await;
+                    if deregister_missing(registration, &mut registered, &present).await {
+                        // That may have undone the attempt of a successor, so repeat all attempts.
+                        pending.clear();
+                    }
                 };
                 // The attempts must keep running: one may hold a lock that deregistration needs.
                 let running = attempts.by_ref().chain(stream::pending());
                 finished = running.take_until(deregister).collect().await;
                 retries.retain(|(path, socket_id), _| present.get(path) == Some(socket_id));
                 for (path, socket_id) in present {
-                    let is_registered = registered
-                        .get(&path)
-                        .is_some_and(|(known_id, _)| *known_id == socket_id);
                     let key = (path.clone(), socket_id);
                     let is_due = retries.get(&key).is_none_or(|r| r.is_due(env.now_mono()));
-                    if !is_registered && is_due && pending.insert(key) {
+                    if !registered.contains_key(&key) && is_due && pending.insert(key) {
                         attempts.push(async move {
                             (register(registration, &path).await, path, socket_id)
                         });
@@ -153,9 +157,10 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
             let key = (path.clone(), socket_id);
             pending.remove(&key);
             match result {
-                Ok(name) => {
+                Ok(plugin) => {
+                    let name = &plugin.name;
                     tracing::info!(driver = name, socket = %path.display(), "plugin registered");
-                    registered.insert(path, (socket_id, name));
+                    registered.insert(key, plugin);
                 }
                 Err(error) => {
                     let retry = Retry::after(retries.get(&key), env.now_mono());
@@ -171,45 +176,56 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
     }
 }
 
-/// Removes the drivers whose last socket is gone from the `CSINode` object.
+/// Deregisters the sockets that are gone, or whose replacement has registered. Returns whether one
+/// of them was that of a CSI driver.
 async fn deregister_missing(
     registration: RegistrationContext<'_>,
     registered: &mut RegisteredSockets,
     present: &BTreeMap<PathBuf, SocketId>,
-) {
-    let missing: Vec<PathBuf> = registered
+) -> bool {
+    let is_missing = |(path, id): &(PathBuf, SocketId)| {
+        present
+            .get(path)
+            .is_none_or(|new| new != id && registered.contains_key(&(path.clone(), *new)))
+    };
+    let keys: Vec<_> = registered
         .keys()
-        .filter(|path| !present.contains_key(*path))
+        .filter(|key| is_missing(key))
         .cloned()
         .collect();
-    for path in missing {
-        let Some((_, name)) = registered.get(&path) else {
-            continue;
-        };
-        let has_other_socket = registered
-            .iter()
-            .any(|(other, (_, driver))| driver == name && present.contains_key(other));
-        let removed = if has_other_socket {
-            Ok(())
-        } else {
-            node_info::uninstall(
-                name,
-                registration.node_name,
-                registration.root_dir,
-                registration.client,
-            )
-            .await
-        };
-        match removed {
-            Ok(()) => drop(registered.remove(&path)),
+    let missing = Vec::from_iter(keys.iter().filter_map(|key| registered.remove_entry(key)));
+    let mut has_withdrawn = false;
+    for (key, plugin) in missing.into_iter().filter(|(_, p)| p.csi_driver.is_some()) {
+        match withdraw_instance(registration, &plugin.name, registered).await {
+            Ok(()) => has_withdrawn = true,
             Err(error) => {
                 tracing::info!(
-                    driver = name,
+                    driver = plugin.name,
                     %error,
                     "cannot remove a deregistered driver from the CSINode object; retrying"
-                )
+                );
+                registered.insert(key, plugin);
             }
         }
+    }
+    has_withdrawn
+}
+
+/// Sends a CSI driver's calls to its newest remaining instance. A driver that has none is removed
+/// from the `CSINode` object.
+async fn withdraw_instance(
+    ctx: RegistrationContext<'_>,
+    name: &str,
+    remaining: &RegisteredSockets,
+) -> anyhow::Result<()> {
+    let newest = remaining
+        .iter()
+        .filter(|(_, plugin)| plugin.name == name)
+        .filter_map(|((_, id), plugin)| Some((*id, plugin.csi_driver.as_ref()?)))
+        .max_by_key(|((_, seconds, nanos), _)| (*seconds, *nanos));
+    match newest {
+        Some((_, driver)) => driver.save(ctx.root_dir).await,
+        None => Ok(node_info::uninstall(name, ctx.node_name, ctx.root_dir, ctx.client).await?),
     }
 }
 
@@ -218,7 +234,7 @@ async fn deregister_missing(
 pub(super) async fn register(
     registration: RegistrationContext<'_>,
     path: &Path,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<Plugin> {
     let mut client = RegistrationClient::new(socket::channel(path));
     let info = match client.get_info(with_rpc_timeout(InfoRequest {})).await {
         // There is no registrar sidecar: this is the driver's own socket.
@@ -230,9 +246,7 @@ pub(super) async fn register(
                 name: info.map_err(driver_error)?.into_inner().name,
                 endpoint: path.to_owned(),
             };
-            return register_csi_driver(registration, &driver)
-                .await
-                .map(|()| driver.name);
+            return register_csi_driver(registration, driver).await;
         }
         info => info.map_err(driver_error)?.into_inner(),
     };
@@ -244,14 +258,19 @@ pub(super) async fn register(
         };
         register_csi_driver(
             registration,
-            &Driver {
+            Driver {
                 name: info.name.clone(),
                 endpoint,
             },
         )
         .await
     } else {
-        devices::register_plugin(registration.devices, registration.root_dir, &info, path).await
+        devices::register_plugin(registration.devices, registration.root_dir, &info, path)
+            .await
+            .map(|()| Plugin {
+                name: info.name,
+                csi_driver: None,
+            })
     };
     let error = outcome
         .as_ref()
@@ -265,18 +284,22 @@ pub(super) async fn register(
         }))
         .await;
     notified.map_err(driver_error)?;
-    outcome.map(|()| info.name)
+    outcome
 }
 
 async fn register_csi_driver(
     registration: RegistrationContext<'_>,
-    driver: &Driver,
-) -> anyhow::Result<()> {
+    driver: Driver,
+) -> anyhow::Result<Plugin> {
     let RegistrationContext {
         node_name,
         root_dir,
         client,
         ..
     } = registration;
-    node_info::install(driver, node_name, root_dir, client).await
+    node_info::install(&driver, node_name, root_dir, client).await?;
+    Ok(Plugin {
+        name: driver.name.clone(),
+        csi_driver: Some(driver),
+    })
 }

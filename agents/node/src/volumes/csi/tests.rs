@@ -33,6 +33,7 @@ struct Behavior {
     failure: Option<(&'static str, tonic::Code)>,
     info: Option<wire::NodeGetInfoResponse>,
     lacks_mount_group: bool,
+    name: Option<&'static str>,
 }
 
 /// Creates directories instead of mounts, and records its calls and the last publish request.
@@ -72,10 +73,11 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Registration for FakeDriver {
     async fn get_info(&self, _: Request<InfoRequest>) -> RpcResult<PluginInfo> {
+        let name = self.2.lock().unwrap().name;
         let supported_versions = vec!["1.0.0".into()];
         Ok(Response::new(PluginInfo {
             r#type: "CSIPlugin".into(),
-            name: "disks.example.com".into(),
+            name: name.unwrap_or("disks.example.com").into(),
             endpoint: String::new(),
             supported_versions,
         }))
@@ -333,7 +335,8 @@ async fn registered_driver_stages_and_publishes_volumes_until_the_last_pod_is_re
             &socket
         )
         .await
-        .unwrap(),
+        .unwrap()
+        .name,
         "disks.example.com"
     );
     let entry = json!({

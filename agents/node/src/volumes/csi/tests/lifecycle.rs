@@ -16,6 +16,7 @@ use crate::volumes::csi::{Driver, node_info, run_csi_tasks};
 
 mod limits;
 mod paths;
+mod registration;
 
 const NODE: &str = "nodes//n1";
 const CSI_NODE: &str = "csinodes//n1";
