@@ -8,8 +8,6 @@ use crate::volumes::context::VolumeContext;
 
 /// The servers learn within this time that the node no longer uses a volume.
 const IN_USE_REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between checks of the PVCs for a pending node expansion.
-const EXPANSION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks that the Node and the CSINode still show what the agent has reported.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -28,12 +26,6 @@ pub(in crate::volumes) async fn run_csi_tasks(ctx: &VolumeContext<'_>) {
             }
         }
     };
-    let expander = async {
-        loop {
-            ctx.env.sleep(EXPANSION_CHECK_INTERVAL).await;
-            Box::pin(expand::expand_pending_volumes(ctx)).await;
-        }
-    };
     let repairer = async {
         loop {
             ctx.env.sleep(REPAIR_INTERVAL).await;
@@ -46,7 +38,7 @@ pub(in crate::volumes) async fn run_csi_tasks(ctx: &VolumeContext<'_>) {
     tokio::join!(
         registration::run_plugin_watcher(ctx),
         reporter,
-        expander,
+        expand::run_expander(ctx),
         repairer,
         Box::pin(limits::run_updater(ctx)),
         staging::run_unstager(ctx)

@@ -6,9 +6,11 @@
 //! even if the PVC requests more by now. Older resizers and the built-in one only raise the PV's
 //! capacity.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use futures::stream::{self, FuturesUnordered, StreamExt as _};
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition,
 };
@@ -35,6 +37,8 @@ use crate::host::checkpoint;
 use crate::host::paths::RootDir;
 use crate::volumes::context::VolumeContext;
 
+/// Interval between checks of the PVCs for a pending node expansion.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const PENDING: &str = "NodeResizePending";
 const IN_PROGRESS: &str = "NodeResizeInProgress";
 const INFEASIBLE: &str = "NodeResizeInfeasible";
@@ -49,15 +53,47 @@ const RESIZE_CONDITIONS: [&str; 4] = [
 /// PVC annotation: the driver's controller expands the volume on its own.
 const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
 
-/// Expands each mounted, expandable volume whose PVC has a pending node resize.
-pub(super) async fn expand_pending_volumes(ctx: &VolumeContext<'_>) {
-    let volumes = match in_use::all_records(ctx.root_dir).await {
-        Ok(volumes) => volumes,
-        Err(error) => {
-            return tracing::warn!(%error, "cannot list the node's CSI volumes; none is expanded");
+/// The directory and the record of one volume in each pod that uses it.
+type Mounts = Vec<(PathBuf, VolumeRecord)>;
+
+/// Expands the mounted volumes, independently of each other. Never returns.
+pub(super) async fn run_expander(ctx: &VolumeContext<'_>) {
+    let mut running = BTreeSet::new();
+    let mut tasks = FuturesUnordered::new();
+    loop {
+        let mut finished = tasks
+            .by_ref()
+            .chain(stream::pending())
+            .take_until(ctx.env.sleep(CHECK_INTERVAL));
+        while let Some(handle) = finished.next().await {
+            running.remove(&handle);
         }
-    };
-    for (dir, record) in volumes.iter().flatten() {
+        for (handle, mounts) in mounts_by_handle(ctx.root_dir).await {
+            if running.insert(handle.clone()) {
+                tasks.push(async move {
+                    Box::pin(expand_if_pending(&mounts, ctx)).await;
+                    handle
+                });
+            }
+        }
+    }
+}
+
+async fn mounts_by_handle(root_dir: &RootDir) -> BTreeMap<String, Mounts> {
+    let records = in_use::all_records(root_dir).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot list the node's CSI volumes; none is expanded");
+        Vec::new()
+    });
+    let mut volumes: BTreeMap<String, Mounts> = BTreeMap::new();
+    for (dir, record) in records.into_iter().flatten() {
+        let mounts = volumes.entry(record.volume.clone()).or_default();
+        mounts.push((dir, record));
+    }
+    volumes
+}
+
+async fn expand_if_pending(mounts: &Mounts, ctx: &VolumeContext<'_>) {
+    for (dir, record) in mounts {
         let volume = MountedVolume {
             dir,
             record,

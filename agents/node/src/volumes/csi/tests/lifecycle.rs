@@ -402,3 +402,29 @@ async fn volume_is_not_staged_again_while_a_pod_has_it_mounted() {
     f.prepare(&pod("after-reboot")).await.unwrap();
     assert_eq!(f.calls("stage"), 2);
 }
+
+#[tokio::test]
+async fn hung_volume_does_not_delay_the_expansion_of_others() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    f.expand_in_controller("2");
+    let [mut pvc, mut pv] = [PVC, PV].map(|key| f.get(key));
+    pvc["spec"]["volumeName"] = json!("hung");
+    pv["spec"]["csi"]["volumeHandle"] = json!("hung");
+    f.server.state().objects.extend([
+        ("persistentvolumeclaims/d/hung".into(), pvc),
+        ("persistentvolumes//hung".into(), pv),
+    ]);
+    let file = "pods/q/volumes/kubernetes.io~csi/hung/vol_data.json";
+    let record = json!({"volume": "hung", "grows": ["d", "hung"]});
+    crate::host::checkpoint::write(&f.root_dir.join(file), &record).unwrap();
+    let _hung_call = crate::volumes::csi::in_use::lock_volume("hung").await;
+    // The first expansion may come before the check of the hung volume.
+    f.run_until("expanded twice", || {
+        if f.get(PVC)["status"]["capacity"]["storage"] == "2" {
+            f.expand_in_controller("2");
+        }
+        f.calls("expand") >= 2
+    })
+    .await;
+}
