@@ -1,13 +1,16 @@
 //! Heartbeats of the nodes that upstream's kubelet runs. A kubelet holds no session, and renews a
 //! Lease in `kube-node-lease` instead.
 //!
-//! As upstream, a heartbeat is an observed change of the Lease, so the kubelet's clock does not
-//! matter. A cluster without kubelets reads no Leases.
+//! As upstream, a heartbeat is an observed change of the Lease or of the `Ready` condition's
+//! `lastHeartbeatTime`, so the kubelet's clock does not matter.
+//! A cluster without kubelets reads no Leases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kontiki_client::api::{Object, Scope};
 use kontiki_control::{Kind, meta};
 use serde_json::Value;
@@ -24,7 +27,7 @@ pub(super) async fn run(caches: Arc<Caches>, liveness: Arc<Liveness>) {
         namespace: "kube-node-lease".into(),
         ..Scope::default()
     };
-    let mut last_seen: Option<RenewTimes> = None;
+    let mut last_seen: Option<HeartbeatTimes> = None;
     loop {
         caches.env.sleep(POLL_INTERVAL).await;
         if !caches
@@ -38,11 +41,19 @@ pub(super) async fn run(caches: Arc<Caches>, liveness: Arc<Liveness>) {
         }
         match caches.client.list(Kind::Lease, &scope).await {
             Ok((_, leases)) => {
-                let current: RenewTimes = leases.iter().filter_map(renew_time).collect();
+                let current = HeartbeatTimes {
+                    leases: leases.iter().filter_map(renew_time).collect(),
+                    statuses: caches
+                        .state()
+                        .nodes
+                        .all()
+                        .filter_map(|node| status_time(node))
+                        .collect(),
+                };
                 // The first list is only the baseline: any of its Leases may be stale.
                 if let Some(previous) = &last_seen {
                     record_heartbeats(&caches, &liveness, |name, _| {
-                        current.contains_key(name) && current.get(name) != previous.get(name)
+                        current.has_changed_since(previous, name)
                     });
                 }
                 last_seen = Some(current);
@@ -56,8 +67,31 @@ pub(super) async fn run(caches: Arc<Caches>, liveness: Arc<Liveness>) {
     }
 }
 
-/// `spec.renewTime` by node name.
-type RenewTimes = BTreeMap<String, String>;
+/// The times that kubelets have last written, by node name.
+struct HeartbeatTimes {
+    leases: BTreeMap<String, String>,
+    /// Some virtual kubelets have no Lease.
+    statuses: BTreeMap<String, Time>,
+}
+
+impl HeartbeatTimes {
+    fn has_changed_since(&self, previous: &Self, node: &str) -> bool {
+        let lease = self.leases.get(node);
+        let status = self.statuses.get(node);
+        (lease.is_some() && lease != previous.leases.get(node))
+            || (status.is_some() && status != previous.statuses.get(node))
+    }
+}
+
+/// Ignores the status `Unknown`, which the node lifecycle controller writes.
+fn status_time(node: &Node) -> Option<(String, Time)> {
+    let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
+    let ready = conditions.find(|c| c.type_ == "Ready" && c.status != "Unknown")?;
+    Some((
+        node.metadata.name.clone()?,
+        ready.last_heartbeat_time.clone()?,
+    ))
+}
 
 fn renew_time(lease: &Object) -> Option<(String, String)> {
     let lease: Value = lease.parse().ok()?;
@@ -87,5 +121,30 @@ fn record_heartbeats(caches: &Caches, liveness: &Liveness, is_alive: impl Fn(&st
         {
             tracing::warn!(node = name, "cannot record a heartbeat: too many nodes");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn reported(status: &str, second: u8) -> HeartbeatTimes {
+        let time = format!("2026-01-01T00:00:0{second}Z");
+        let ready = json!({"type": "Ready", "status": status, "lastHeartbeatTime": time});
+        let node = json!({"metadata": {"name": "a"}, "status": {"conditions": [ready]}});
+        HeartbeatTimes {
+            leases: BTreeMap::new(),
+            statuses: BTreeMap::from_iter(status_time(&serde_json::from_value(node).unwrap())),
+        }
+    }
+
+    #[test]
+    fn status_update_of_a_kubelet_without_a_lease_is_a_heartbeat() {
+        let before = reported("True", 0);
+        assert!(reported("True", 1).has_changed_since(&before, "a"));
+        assert!(!reported("True", 0).has_changed_since(&before, "a"));
+        assert!(!reported("Unknown", 1).has_changed_since(&before, "a"));
     }
 }
