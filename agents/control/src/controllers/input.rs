@@ -57,17 +57,21 @@ pub struct Input<'a> {
 }
 
 impl Input<'_> {
-    /// Lets a workload's plan continue past failures if its last plan stopped at a refused deletion
-    /// or patch. One object that a policy protects would otherwise block all others for good.
-    pub(crate) fn continue_past_refusal(&self, plan: &mut Plan) {
-        let was_refused = self.failure.is_some_and(|failure| {
+    /// Returns whether the last plan had a deletion or a patch that the API server refused.
+    pub(crate) fn was_refused(&self) -> bool {
+        self.failure.is_some_and(|failure| {
             matches!(failure.verb, Verb::Delete | Verb::Patch)
                 && matches!(
                     failure.code,
                     Code::Forbidden | Code::Invalid | Code::BadRequest
                 )
-        });
-        plan.independent = was_refused && !depends_on_order(plan);
+        })
+    }
+
+    /// Lets a workload's plan continue past failures if its last plan stopped at a refused deletion
+    /// or patch. One object that a policy protects would otherwise block all others for good.
+    pub(crate) fn continue_past_refusal(&self, plan: &mut Plan) {
+        plan.independent = self.was_refused() && !depends_on_order(plan);
     }
 }
 

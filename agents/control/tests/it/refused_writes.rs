@@ -80,12 +80,26 @@ fn job_creates_pods_while_a_finalizer_cannot_be_removed() {
 
 #[test]
 fn suspended_job_deletes_only_pods_without_the_finalizer() {
-    for (verb, remaining) in [(Verb::Patch, 2), (Verb::Delete, 1)] {
+    for verb in [Verb::Patch, Verb::Delete] {
         let mut c = cluster_with(Kind::Job, json!({ "parallelism": 2 }));
         c.patch(Kind::Job, "web", json!({ "spec": { "suspend": true } }));
         reconcile_with_refusal(&mut c, &job::CONTROLLER, verb);
-        assert_eq!(active_pods(&c), remaining, "{verb:?}");
+        assert_eq!(active_pods(&c), 1, "{verb:?}");
+        c.settle_now();
+        assert!(c.get(Kind::Job, "web").unwrap()["status"]["failed"].is_null());
     }
+}
+
+#[test]
+fn failing_job_deletes_its_pods_while_a_finalizer_cannot_be_removed() {
+    let mut c = cluster_with(Kind::Job, json!({ "parallelism": 3 }));
+    c.now.0 += 2_000;
+    let patch = json!({ "spec": { "activeDeadlineSeconds": 1 } });
+    c.patch(Kind::Job, "web", patch);
+    reconcile_with_refusal(&mut c, &job::CONTROLLER, Verb::Patch);
+    assert_eq!(active_pods(&c), 0);
+    c.settle_now();
+    assert_eq!(c.get(Kind::Job, "web").unwrap()["status"]["failed"], 3);
 }
 
 /// Returns a cluster with a CronJob that has started two Jobs, and whose third run is due.

@@ -112,7 +112,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let progress = tracking::calculate_progress(&ctx);
     let outcome = finish::decide_outcome(&ctx, &progress, input.now, &mut plan);
     let mut status = ctx.status.clone();
-    let pods_to_untrack = tracking::update_counters(&ctx, &progress, outcome.as_ref(), &mut status);
+    let mut pods_to_untrack =
+        tracking::update_counters(&ctx, &progress, outcome.as_ref(), &mut status);
     let mut events = Vec::new();
     update_status(&ctx, outcome.as_ref(), input.now, &mut status, &mut events);
     // A pod is recorded in the status before its finalizer is removed.
@@ -134,13 +135,20 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     if let Some((reason, message)) = input.failure.and_then(|failure| failure.event("")) {
         plan.push(pods::event(&ctx, EventType::Warning, reason, message));
     }
+    let is_failing = outcome.as_ref().is_some_and(|o| o.type_ == FAILURE_TARGET);
+    if is_failing && input.was_refused() {
+        // These pods count as failed in either order, so they are deleted first.
+        pods_to_untrack.retain(|pod| !meta::is_active(pod));
+    }
     plan.actions.extend(
         pods_to_untrack
             .iter()
             .map(|pod| pods::remove_tracking_finalizer(pod)),
     );
-    if outcome.is_some() {
+    if is_failing {
         pods::delete(&ctx, &ctx.active_pods(), &mut plan);
+    } else if outcome.is_some() {
+        pods::delete_once_untracked(&ctx, &ctx.active_pods(), input, &mut plan);
     } else if !meta::is_deleting(&job.metadata) {
         pods::manage(&ctx, &progress, input, &mut plan);
     }

@@ -71,13 +71,28 @@ pub(super) fn remove_tracking_finalizer(pod: &Pod) -> Action {
 }
 
 /// Deletes pods without counting them as failed, by removing their tracking finalizer first.
-pub(super) fn delete_uncounted(ctx: &JobContext<'_>, pods: &[&Arc<Pod>], plan: &mut Plan) {
+fn delete_uncounted(ctx: &JobContext<'_>, pods: &[&Arc<Pod>], input: &Input<'_>, plan: &mut Plan) {
     plan.actions.extend(
         pods.iter()
             .filter(|pod| is_tracked(pod))
             .map(|pod| remove_tracking_finalizer(pod)),
     );
-    delete(ctx, pods, plan);
+    delete_once_untracked(ctx, pods, input, plan);
+}
+
+/// Deletes pods whose finalizers the plan removes. After a refusal, the pods that still have one
+/// are left to the next plan, so that this plan can continue past a failure.
+pub(super) fn delete_once_untracked(
+    ctx: &JobContext<'_>,
+    pods: &[&Arc<Pod>],
+    input: &Input<'_>,
+    plan: &mut Plan,
+) {
+    let mut pods = pods.to_vec();
+    if input.was_refused() {
+        pods.retain(|pod| !is_tracked(pod));
+    }
+    delete(ctx, &pods, plan);
 }
 
 pub(super) fn delete(ctx: &JobContext<'_>, pods: &[&Arc<Pod>], plan: &mut Plan) {
@@ -107,7 +122,12 @@ pub(super) fn manage(
 ) {
     let active = ctx.active_pods();
     if ctx.is_suspended() {
-        delete_uncounted(ctx, &active[..active.len().min(MAX_POD_CHANGES)], plan);
+        delete_uncounted(
+            ctx,
+            &active[..active.len().min(MAX_POD_CHANGES)],
+            input,
+            plan,
+        );
         return;
     }
     let parallelism = ctx.spec.parallelism.unwrap_or(1).max(0);
@@ -125,7 +145,12 @@ pub(super) fn manage(
         usize::try_from(active_count - desired).unwrap_or(0),
     );
     if !surplus.is_empty() {
-        delete_uncounted(ctx, &surplus[..surplus.len().min(MAX_POD_CHANGES)], plan);
+        delete_uncounted(
+            ctx,
+            &surplus[..surplus.len().min(MAX_POD_CHANGES)],
+            input,
+            plan,
+        );
         return;
     }
     let terminating = if ctx.replaces_only_failed_pods() {
