@@ -621,3 +621,27 @@ fn deleted_pods_count_towards_the_backoff() {
         assert_eq!(active_pods(&c).len(), 1, "after {backoff_ms} ms");
     }
 }
+
+#[test]
+fn failed_pods_keep_their_finalizers_during_the_backoff_of_their_indexes() {
+    const INDEXES: usize = 20;
+    let mut c = Cluster::new(1);
+    c.apply(job(json!({
+        "completionMode": "Indexed",
+        "completions": INDEXES,
+        "parallelism": INDEXES,
+        "backoffLimit": i32::MAX,
+        "backoffLimitPerIndex": 1,
+    })));
+    let key = ObjectKey::new("d", "j");
+    while c.pods().count() < INDEXES {
+        let plan = c.run_controller(&CONTROLLER, &key);
+        assert!(!plan.is_noop() && plan.actions.iter().all(|action| c.execute(action)));
+    }
+    for name in c.names(Kind::Pod) {
+        c.patch(Kind::Pod, &name, json!({ "status": { "phase": "Failed" } }));
+    }
+    let plan = c.run_controller(&CONTROLLER, &key);
+    assert!(plan.actions.iter().all(|a| a.kind() != Some(Kind::Pod)));
+    assert!(plan.requeue_delay.is_some());
+}

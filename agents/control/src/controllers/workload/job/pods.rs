@@ -1,6 +1,6 @@
 //! Creates and deletes a Job's pods (upstream's `manageJob`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -236,12 +236,9 @@ fn create_pods(
             return plan.requeue_after(Duration::from_millis(backoff_ms));
         }
     }
+    let predecessors = last_failed_pods(ctx);
     for index in unavailable_indexes.first_missing(count, ctx.completions()) {
-        let predecessor = if ctx.has_backoff_limit_per_index() {
-            last_failed_pod(ctx, index)
-        } else {
-            None
-        };
+        let predecessor = predecessors.get(&index).copied();
         let backoff_ms = predecessor.map_or(0, |pod| {
             backoff::remaining_ms(previous_failures(pod) + 1, pod_finish_time(pod), input.now)
         });
@@ -377,12 +374,21 @@ pub(super) fn is_index_failed(ctx: &JobContext<'_>, pod: &Pod) -> bool {
     }
 }
 
-/// Returns the latest failed pod of an index. Its replacement continues from its failure counts.
-pub(super) fn last_failed_pod<'a>(ctx: &JobContext<'a>, index: i32) -> Option<&'a Arc<Pod>> {
-    let failed = ctx
-        .pods
-        .iter()
-        .copied()
-        .filter(|pod| ctx.completion_index(pod) == Some(index) && ctx.is_relevant_failure(pod));
-    failed.max_by_key(|pod| (previous_failures(pod), pod_finish_time(pod)))
+/// Returns the latest failed pod of each index, if the Job has `backoffLimitPerIndex`. The pod's
+/// replacement continues from its failure counts.
+pub(super) fn last_failed_pods<'a>(ctx: &JobContext<'a>) -> BTreeMap<i32, &'a Arc<Pod>> {
+    let mut by_index = BTreeMap::new();
+    if !ctx.has_backoff_limit_per_index() {
+        return by_index;
+    }
+    let rank = |pod: &Pod| (previous_failures(pod), pod_finish_time(pod));
+    for &pod in ctx.pods.iter().filter(|pod| ctx.is_relevant_failure(pod)) {
+        if let Some(index) = ctx.completion_index(pod) {
+            let last = by_index.entry(index).or_insert(pod);
+            if rank(pod) >= rank(last) {
+                *last = pod;
+            }
+        }
+    }
+    by_index
 }

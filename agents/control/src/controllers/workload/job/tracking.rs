@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::context::{JobContext, is_tracked};
 use super::finish::{JobOutcome, JobProgress, SUCCESS_CRITERIA_MET};
 use super::indexes::IndexSet;
-use super::pods::{is_index_failed, last_failed_pod};
+use super::pods::{is_index_failed, last_failed_pods};
 use super::policy::{self, FailureAction};
 use crate::meta;
 
@@ -115,11 +115,12 @@ pub(super) fn update_counters<'a>(
     let mut failed = flush_uncounted(old.failed, &mut status.failed);
     let mut pods_to_untrack = Vec::new();
     let is_job_failing = outcome.is_some_and(|outcome| outcome.type_ != SUCCESS_CRITERIA_MET);
+    let unreplaced = pods_awaiting_replacement(ctx, progress);
     for pod in ctx
         .pods
         .iter()
         .copied()
-        .filter(|pod| is_tracked(pod) && can_remove_finalizer(ctx, progress, outcome, pod))
+        .filter(|pod| is_tracked(pod) && can_remove_finalizer(ctx, &unreplaced, outcome, pod))
     {
         if pods_to_untrack.len() >= MAX_UNCOUNTED_PODS {
             break;
@@ -160,7 +161,7 @@ pub(super) fn update_counters<'a>(
 /// Returns whether the Job no longer needs to track the pod.
 fn can_remove_finalizer(
     ctx: &JobContext<'_>,
-    progress: &JobProgress,
+    unreplaced: &BTreeSet<&str>,
     outcome: Option<&JobOutcome>,
     pod: &Arc<Pod>,
 ) -> bool {
@@ -168,29 +169,28 @@ fn can_remove_finalizer(
     {
         return true;
     }
-    ctx.is_pod_failed(pod) && !awaits_replacement(ctx, progress, pod)
+    ctx.is_pod_failed(pod) && !unreplaced.contains(meta::name(&pod.metadata))
 }
 
-/// Returns whether the pod must keep its finalizer. With `backoffLimitPerIndex`, the latest failed
-/// pod of an index is kept until its replacement has taken over the failure count.
-fn awaits_replacement(ctx: &JobContext<'_>, progress: &JobProgress, pod: &Arc<Pod>) -> bool {
-    let Some(index) = ctx
-        .completion_index(pod)
-        .filter(|_| ctx.has_backoff_limit_per_index())
-    else {
-        return false;
+/// Returns the names of the failed pods that must keep their finalizer. With
+/// `backoffLimitPerIndex`, the latest failed pod of an index is kept until its replacement has
+/// taken over the failure count.
+fn pods_awaiting_replacement<'a>(
+    ctx: &JobContext<'a>,
+    progress: &JobProgress,
+) -> BTreeSet<&'a str> {
+    let Some(failed_indexes) = &progress.failed_indexes else {
+        return BTreeSet::new();
     };
-    let is_index_finished = progress.completed_indexes.contains(index)
-        || progress
-            .failed_indexes
-            .as_ref()
-            .is_some_and(|failed| failed.contains(index));
-    let has_replacement = || {
-        ctx.active_pods()
-            .iter()
-            .any(|active| ctx.completion_index(active) == Some(index))
-    };
-    !is_index_finished
-        && !has_replacement()
-        && last_failed_pod(ctx, index).is_some_and(|last| Arc::ptr_eq(last, pod))
+    let mut pods = last_failed_pods(ctx);
+    let active = ctx.active_pods();
+    for index in active.iter().filter_map(|pod| ctx.completion_index(pod)) {
+        pods.remove(&index);
+    }
+    pods.retain(|&index, _| {
+        !progress.completed_indexes.contains(index) && !failed_indexes.contains(index)
+    });
+    pods.into_values()
+        .map(|pod| meta::name(&pod.metadata))
+        .collect()
 }
