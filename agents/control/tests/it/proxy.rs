@@ -702,6 +702,24 @@ fn legacy_spellings_of_addresses_are_routed() {
 }
 
 #[test]
+fn legacy_spellings_of_special_addresses_are_not_routed() {
+    let rules = |endpoints: &[&str]| {
+        let mut proxy = Proxy::new(node_config());
+        let port = json!({ "name": "http", "port": 8080 });
+        proxy.update_service(&key("web"), Some(&service(&json!({}))));
+        proxy.update_slice(&key("web-1"), Some(&slice(&port, endpoints)));
+        proxy.sync_full().text
+    };
+    let special = [
+        "::ffff:127.0.0.1 n1",
+        "::ffff:169.254.0.7 n1",
+        "127.000.0.2 n1",
+    ];
+    assert_eq!(rules(&special), rules(&[]));
+    assert_ne!(rules(&["::ffff:10.244.1.2 n1"]), rules(&[]));
+}
+
+#[test]
 fn health_check_counts_only_endpoints_with_a_port() {
     let mut proxy = Proxy::new(node_config());
     let spec = json!({
