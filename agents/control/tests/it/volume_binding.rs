@@ -2,7 +2,9 @@
 
 use kontiki_base::object::ObjectKey;
 use kontiki_control::controllers::input::{Input, PlanFailure};
-use kontiki_control::controllers::storage::{attach_detach, binder, ephemeral, reclaim};
+use kontiki_control::controllers::storage::{
+    attach_detach, binder, ephemeral, reclaim, volumes_attached,
+};
 use kontiki_control::plan::Action;
 use kontiki_control::{Kind, meta};
 use serde_json::{Value, json};
@@ -540,4 +542,46 @@ fn reserved_pv_without_the_requested_access_mode_is_not_bound() {
     apply(&mut c, new_pv("v", json!({})));
     apply(&mut c, new_pvc("c", json!({})));
     assert_eq!(pvc(&c)["spec"]["volumeName"], "v");
+}
+
+#[test]
+fn detach_fails_if_the_node_has_begun_to_mount_since_it_was_cached() {
+    let mut c = Cluster::new(1);
+    use_csi_volume(&mut c, "v");
+    c.remove_object(Kind::Pod, &ObjectKey::new("d", "v"));
+    let key = ObjectKey::new("", "d.example.com^v");
+    let plan = c.run_controller(&attach_detach::CONTROLLER, &key);
+    report_volume_in_use(&mut c, "True");
+    assert!(!plan.actions.iter().all(|action| c.execute(action)));
+    assert!(is_attached_after(&mut c, 0));
+}
+
+#[test]
+fn volume_leaves_volumes_attached_before_it_is_detached() {
+    let is_listed =
+        |c: &Cluster| c.get(Kind::Node, "n0").unwrap()["status"]["volumesAttached"].is_array();
+    let mut c = Cluster::new(1);
+    use_csi_volume(&mut c, "v");
+    let status = json!({"status": {"attached": true}});
+    c.patch(Kind::VolumeAttachment, &attachments(&c)[0], status);
+    while c.step() {}
+    let pod = c.get(Kind::Pod, "v").unwrap().clone();
+    c.remove_object(Kind::Pod, &ObjectKey::new("d", "v"));
+    assert!(is_attached_after(&mut c, 0));
+
+    let plan = c.run_controller(&volumes_attached::CONTROLLER, &ObjectKey::new("", "n0"));
+    assert!(c.execute(&plan.actions[0]));
+    report_volume_in_use(&mut c, "True");
+    while c.step() {}
+    assert!(!is_listed(&c), "a late report must not allow a mount");
+
+    apply(&mut c, pod);
+    assert!(is_listed(&c));
+    c.remove_object(Kind::Pod, &ObjectKey::new("d", "v"));
+    while c.step() {}
+    assert!(is_listed(&c), "the volume is still mounted");
+
+    c.patch(Kind::Node, "n0", json!({"status": {"volumesInUse": []}}));
+    while c.step() {}
+    assert!(!is_listed(&c) && attachments(&c).is_empty());
 }

@@ -23,13 +23,14 @@ use super::pv_helpers::{
     claim_ref, claim_ref_key, csi_source, event_action, is_bound, is_reserved_for,
     patch_if_unchanged, volume_name,
 };
+use super::volumes_attached::{is_listed, listed_volumes};
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::failover::FailoverLease;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, Plan};
+use crate::plan::{Action, EventType, PatchType, Plan};
 use crate::taint::OUT_OF_SERVICE;
 
 /// Reconciles volumes, identified by driver and handle, because several PVs can refer to the same
@@ -72,7 +73,7 @@ pub fn unique_volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
-fn volumes_in_use(node: &Node) -> &[String] {
+pub(super) fn volumes_in_use(node: &Node) -> &[String] {
     node.status
         .as_ref()
         .and_then(|s| s.volumes_in_use.as_deref())
@@ -133,7 +134,7 @@ fn csi_pv_names<'a>(state: &'a ClusterState, pod: &'a Pod) -> impl Iterator<Item
     bound_pvcs.map(|pvc| volume_name(pvc)).filter(is_csi_pv)
 }
 
-fn csi_source_of_pv<'a>(
+pub(super) fn csi_source_of_pv<'a>(
     state: &'a ClusterState,
     pv_name: &str,
 ) -> Option<&'a CSIPersistentVolumeSource> {
@@ -192,7 +193,10 @@ pub(super) fn attachments_of_pv<'a>(
 
 /// Returns the attachments of the volume that a PV refers to, including those made through other
 /// PVs of that volume.
-fn attachments_of_volume<'a>(state: &'a ClusterState, pv: &'a str) -> Vec<&'a VolumeAttachment> {
+pub(super) fn attachments_of_volume<'a>(
+    state: &'a ClusterState,
+    pv: &'a str,
+) -> Vec<&'a VolumeAttachment> {
     let Some(source) = csi_source_of_pv(state, pv) else {
         return attachments_of_pv(state, pv).collect();
     };
@@ -288,6 +292,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             if pair.changed(|node| {
                 (
                     volumes_in_use(node).to_vec(),
+                    listed_volumes(node).to_vec(),
                     meta::is_node_ready(node),
                     is_out_of_service(node),
                     meta::annotation(&node.metadata, MANAGED_ATTACH_ANNOTATION).is_some(),
@@ -385,7 +390,11 @@ fn nodes_to_reconcile<'a>(
 }
 
 /// Returns the pods for which the volume of a PV must stay attached to a node.
-fn pods_needing_volume<'a>(state: &'a ClusterState, node: &'a str, pv_name: &str) -> Vec<&'a Pod> {
+pub(super) fn pods_needing_volume<'a>(
+    state: &'a ClusterState,
+    node: &'a str,
+    pv_name: &str,
+) -> Vec<&'a Pod> {
     let keeps_terminal_pods_mounted = state
         .node(node)
         .is_some_and(|node| meta::annotation(&node.metadata, MANAGED_ATTACH_ANNOTATION).is_none());
@@ -548,19 +557,35 @@ fn attach_failure(
 /// Deletes an attachment that no pod needs, once nothing on its node can write to the volume.
 fn detach(input: &Input<'_>, pv_name: &str, attachment: &VolumeAttachment, plan: &mut Plan) {
     let source = csi_source_of_pv(input.state, pv_name);
-    let node_using_volume = input
-        .state
-        .node(&attachment.spec.node_name)
-        .filter(|node| source.is_some_and(|source| is_in_use(node, source)));
-    if let Some(node) = node_using_volume.filter(|node| !is_out_of_service(node)) {
-        if meta::is_node_ready(node) {
-            return annotate(attachment, &[(DETACH_REQUESTED_ANNOTATION, None)], plan);
+    let node = input.state.node(&attachment.spec.node_name);
+    let Some((node, source)) = node.filter(|node| !is_out_of_service(node)).zip(source) else {
+        return plan.push(delete_attachment(attachment));
+    };
+    if !is_in_use(node, source) {
+        // A kubelet may begin to mount a volume for as long as it is listed.
+        if !is_listed(node, source) {
+            plan.push(verify_unchanged(node));
+            plan.push(delete_attachment(attachment));
         }
-        if meta::annotation(&attachment.metadata, FENCED_ANNOTATION).is_none() {
-            return detach_after_timeout(attachment, input.now, plan);
-        }
+    } else if meta::is_node_ready(node) {
+        annotate(attachment, &[(DETACH_REQUESTED_ANNOTATION, None)], plan);
+    } else if meta::annotation(&attachment.metadata, FENCED_ANNOTATION).is_some() {
+        plan.push(delete_attachment(attachment));
+    } else {
+        detach_after_timeout(attachment, input.now, plan);
     }
-    plan.push(delete_attachment(attachment));
+}
+
+/// Returns a patch that changes nothing, but stops the plan if the cached Node is stale.
+fn verify_unchanged(node: &Node) -> Action {
+    Action::Patch {
+        kind: Kind::Node,
+        key: meta::key(&node.metadata),
+        patch_type: PatchType::Merge,
+        patch: json!({ "metadata": { "resourceVersion": node.metadata.resource_version } }),
+        subresource: "status",
+        preconditions: Vec::new(),
+    }
 }
 
 /// Starts the timeout of a forced detach, or deletes the attachment once it has expired. A start
