@@ -375,6 +375,12 @@ pub(crate) fn working_set(root: &str, driver: CgroupDriver) -> Option<i64> {
         .and_then(|cgroup| CgroupManager::new(driver).working_set(&cgroup))
 }
 
+/// Returns the memory working set of a pod in bytes. Unlike the sum of its containers, it includes
+/// the tmpfs files that exited containers wrote.
+pub(crate) fn pod_working_set(root: &str, driver: CgroupDriver, pod: &Pod) -> Option<i64> {
+    CgroupManager::new(driver).working_set(&pod_cgroup(root, driver, pod))
+}
+
 /// Returns the number of PIDs that a pod uses.
 pub(crate) fn pod_pid_count(root: &str, driver: CgroupDriver, pod: &Pod) -> i64 {
     let cgroup = pod_cgroup(root, driver, pod);

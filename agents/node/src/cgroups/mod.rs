@@ -12,7 +12,7 @@ pub(crate) mod stats;
 pub(crate) use driver::driver_path;
 pub use driver::{CgroupDriver, UnknownCgroupDriver, pod_cgroup};
 pub(crate) use manager::{
-    SYSTEMD_DROP_IN_DIR, pod_pid_count, run_blocking, set_pod_pid_limit, unified_settings,
-    working_set,
+    SYSTEMD_DROP_IN_DIR, pod_pid_count, pod_working_set, run_blocking, set_pod_pid_limit,
+    unified_settings, working_set,
 };
 pub use manager::{lift_pod_limits, remove_pod_cgroup, set_pod_limits, set_root_limits};

@@ -120,7 +120,7 @@ impl EvictionManager {
 
     /// Measures the pods' usage. Measures only what is relevant to `condition`, because walking
     /// directories is slow.
-    async fn measure_pods(
+    pub(super) async fn measure_pods(
         &self,
         pods: Vec<Arc<Pod>>,
         condition: PressureCondition,
@@ -135,7 +135,11 @@ impl EvictionManager {
             let measure_pod = |pod: Arc<Pod>| {
                 let mut usage = PodUsage::of(&pod, &stats);
                 match condition {
-                    PressureCondition::MemoryPressure => {}
+                    PressureCondition::MemoryPressure => {
+                        usage.memory =
+                            cgroups::pod_working_set(&ctx.node.cgroup_parent, driver, &pod)
+                                .unwrap_or(usage.memory)
+                    }
                     PressureCondition::DiskPressure => {
                         usage.measure_logs_and_volumes(&pod, &ctx.root_dir, &ctx.log_dir)
                     }
