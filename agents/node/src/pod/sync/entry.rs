@@ -155,6 +155,12 @@ impl PodEntry {
         )
     }
 
+    /// Returns the pod's creation time, or 0 if it has none.
+    pub(super) fn created_ms(&self) -> i64 {
+        let created = self.pod.metadata.creation_timestamp.as_ref();
+        created.map_or(0, from_time)
+    }
+
     /// Schedules a sync at `at_ms`, unless an earlier one is scheduled.
     pub(super) fn wake_at(&mut self, at_ms: Option<i64>) {
         self.wake_ms = [self.wake_ms, at_ms].into_iter().flatten().min();

@@ -234,11 +234,20 @@ impl SyncLoop {
     }
 
     /// Returns the pods that have a sync scheduled, with its time. Empty until the first relist has
-    /// succeeded.
+    /// succeeded. A new pod waits for the first runtime query of each older new pod, so that pods
+    /// are admitted oldest first. A query that has failed delays no other pod.
     fn scheduled_pods(&self, now: i64) -> impl Iterator<Item = (&String, i64)> {
+        let oldest_unobserved = self
+            .pods
+            .values()
+            .filter(|e| e.state.needs_admission && !e.is_observed && e.observe_seq == 1)
+            .map(PodEntry::created_ms)
+            .min()
+            .unwrap_or(i64::MAX);
         self.pods
             .iter()
             .filter(|_| self.has_relisted)
+            .filter(move |(_, e)| !e.state.needs_admission || e.created_ms() <= oldest_unobserved)
             .filter_map(move |(uid, entry)| Some((uid, entry.due_ms(now)?)))
     }
 
@@ -575,11 +584,12 @@ impl SyncLoop {
             self.spawn_relist();
         }
         self.sync_static_pods(now);
-        let due: Vec<String> = self
+        let mut due: Vec<String> = self
             .scheduled_pods(now)
             .filter(|(_, due_ms)| *due_ms <= now)
             .map(|(uid, _)| uid.clone())
             .collect();
+        due.sort_by_cached_key(|uid| self.pods.get(uid).map(PodEntry::created_ms));
         for uid in due {
             self.sync_pod(&uid, now);
         }

@@ -1,7 +1,10 @@
 //! Tests of the admission of pods, and of preemption for critical pods.
 
+use tokio::sync::{mpsc, watch};
+
 use super::*;
 use crate::config::Capacity;
+use crate::pod::sync::{PodObservation, SyncLoop};
 
 const CRITICAL: i32 = 2_000_000_000;
 
@@ -71,4 +74,54 @@ async fn pod_may_select_a_label_that_its_node_has_just_received() {
     assert_eq!(submit(&fixture, "early", spec.clone()).await, "Failed");
     label_node(&fixture, json!({"disk": "ssd"}));
     assert_eq!(submit(&fixture, "late", spec).await, "Running");
+}
+
+/// Returns a loop that has just received the pods `new` and `old`, which need the same host port.
+async fn loop_with_conflicting_pods(fixture: &Fixture) -> SyncLoop {
+    let mut sync_loop = SyncLoop::new(
+        node_context(&fixture.config()).await,
+        mpsc::channel(1).0,
+        Arc::default(),
+        watch::Sender::default(),
+        watch::Sender::default(),
+        Arc::default(),
+    );
+    let mut spec = single_container_spec("x:1");
+    spec["containers"][0]["ports"] = json!([{"containerPort": 80, "hostPort": 80}]);
+    let pods = [("new", 2_000), ("old", 1_000)].map(|(name, created_ms)| {
+        let created = crate::time::to_time(created_ms);
+        let meta = json!({"name": name, "uid": name, "creationTimestamp": created});
+        json!({"metadata": meta, "spec": spec}).to_string().into()
+    });
+    sync_loop.has_relisted = true;
+    sync_loop.handle_pod_set(kontiki_proto::node::PodSet {
+        pods: pods.into(),
+        ..Default::default()
+    });
+    sync_loop
+}
+
+#[tokio::test]
+async fn older_of_two_conflicting_pods_is_admitted() {
+    let fixture = Fixture::new().await;
+    // The order in which the runtime's queries return, and whether they succeed.
+    for (queries, winner) in [
+        ([("old", true), ("new", true)], "old"),
+        ([("new", true), ("old", true)], "old"),
+        ([("new", true), ("old", false)], "new"),
+    ] {
+        let mut sync_loop = loop_with_conflicting_pods(&fixture).await;
+        for (uid, succeeds) in queries {
+            sync_loop.handle_observation(PodObservation {
+                uid: uid.into(),
+                seq: 1,
+                result: succeeds.then(Default::default),
+                devices: Default::default(),
+            });
+            sync_loop.sync_due_pods();
+        }
+        for (uid, entry) in &sync_loop.pods {
+            assert_eq!(entry.occupies_resources(), uid == winner, "{queries:?}");
+        }
+    }
 }
