@@ -2,6 +2,7 @@
 //! such as volumes and logs, take only the parts that they need.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -61,6 +62,8 @@ pub struct NodeContext {
     /// Limits for the parent cgroup of all pods.
     pub root_cgroup_limits: PodLimits,
     pub policy: NodePolicy,
+    /// The host IDs for user namespaces. An error affects only the pods that need a new range.
+    pub(crate) userns_pool: anyhow::Result<Range<u32>>,
     /// The node's pressure conditions that are true.
     pub(crate) pressure: watch::Sender<BTreeSet<PressureCondition>>,
     /// Whether the local volumes that an undo has restored have left the trash.

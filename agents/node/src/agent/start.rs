@@ -27,6 +27,7 @@ use crate::images::node_credentials::NodeCredentials;
 use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
 use crate::pod::container_config::security::{is_selinux_enabled, thermal_throttle_paths};
+use crate::pod::container_config::userns;
 use crate::pod::static_pods::file_source::FileSource;
 use crate::pod::static_pods::mirror;
 use crate::pod::static_pods::mirror::StaticPodState;
@@ -333,6 +334,11 @@ fn build_context(
             },
         },
         node_ip: config.node_ip.to_string(),
+        userns_pool: if config.runtime.is_simulated() {
+            Ok(userns::DEFAULT_POOL)
+        } else {
+            userns::read_pool("/etc".as_ref())
+        },
         host_ips: config.node_ips().map(|ip| ip.to_string()).collect(),
         allocatable: machine.allocatable(),
         root_cgroup_limits: machine.root_cgroup_limits(&config.policy.system_reserved),

@@ -4,9 +4,67 @@
 //! pods. The range is stored in a sandbox annotation and therefore survives agent restarts.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
 
 /// Number of IDs in a pod's range: all the IDs that programs expect to exist.
 pub(crate) const IDS_PER_POD: u32 = 1 << 16;
+
+/// The first range belongs to the host. IDs above 2^31 are not supported everywhere.
+pub(crate) const DEFAULT_POOL: Range<u32> = IDS_PER_POD..1 << 31;
+
+/// The user whose subordinate IDs are for pods.
+const POOL_OWNER: &str = "kubelet";
+
+/// Returns the rest of each line whose first field is one of `users`.
+fn read_entries(path: &Path, users: &[&str]) -> anyhow::Result<Vec<String>> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        result => result.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    Ok(String::from_utf8_lossy(&bytes)
+        .lines()
+        .filter_map(|line| line.trim().split_once(':'))
+        .filter(|(user, _)| users.contains(user))
+        .map(|(_, rest)| rest.to_owned())
+        .collect())
+}
+
+/// Parses `FIRST:COUNT`. Alignment keeps new ranges from overlapping those of an earlier pool.
+fn parse_pool(entry: &str) -> Option<Range<u32>> {
+    let (first, count) = entry.split_once(':')?;
+    let parse = |text: &str| {
+        let number: u32 = text.parse().ok()?;
+        (number > 0 && number.is_multiple_of(IDS_PER_POD)).then_some(number)
+    };
+    let first = parse(first)?;
+    Some(first..first.saturating_add(parse(count)?))
+}
+
+/// Returns the host IDs that pods may use, according to `subuid` and `subgid` in `etc`.
+pub(crate) fn read_pool(etc: &Path) -> anyhow::Result<Range<u32>> {
+    // An entry names its owner by login name or by UID.
+    let accounts = read_entries(&etc.join("passwd"), &[POOL_OWNER])?;
+    let mut owner = vec![POOL_OWNER];
+    owner.extend(accounts.first().and_then(|rest| rest.split(':').nth(1)));
+    let uids = read_entries(&etc.join("subuid"), &owner)?;
+    let gids = read_entries(&etc.join("subgid"), &owner)?;
+    ensure!(
+        uids == gids && uids.len() <= 1,
+        "user {POOL_OWNER} must have one range, the same in /etc/subuid and /etc/subgid"
+    );
+    let Some(entry) = uids.first() else {
+        return Ok(DEFAULT_POOL);
+    };
+    parse_pool(entry).with_context(|| {
+        format!(
+            "invalid range {entry:?} of user {POOL_OWNER} in /etc/subuid: the first ID and the \
+             count must be positive multiples of {IDS_PER_POD}"
+        )
+    })
+}
 
 /// The first host ID of each pod's range, by pod UID.
 #[derive(Debug, Default)]
@@ -19,13 +77,13 @@ impl UsernsAllocator {
     }
 
     /// Returns the first ID of the pod's range, and allocates the lowest free range if it has none.
-    /// Returns `None` if all ranges are in use.
-    pub(crate) fn get_or_allocate(&mut self, uid: &str) -> Option<u32> {
+    /// Returns `None` if all ranges of `pool` are in use. A pod keeps a range outside the pool.
+    pub(crate) fn get_or_allocate(&mut self, uid: &str, pool: &Range<u32>) -> Option<u32> {
         if let Some(base) = self.0.get(uid) {
             return Some(*base);
         }
-        // The first range belongs to the host. IDs above 2^31 are not supported everywhere.
-        let mut candidates = (1..1 << 15).map(|n| n * IDS_PER_POD);
+        let mut candidates =
+            (pool.start / IDS_PER_POD..pool.end / IDS_PER_POD).map(|n| n * IDS_PER_POD);
         let base = candidates.find(|base| !self.0.values().any(|taken| taken == base))?;
         self.record(uid, base);
         Some(base)
@@ -47,9 +105,9 @@ mod tests {
         allocator.record("old", IDS_PER_POD);
         assert_eq!(
             [
-                allocator.get_or_allocate("a"),
-                allocator.get_or_allocate("b"),
-                allocator.get_or_allocate("a")
+                allocator.get_or_allocate("a", &DEFAULT_POOL),
+                allocator.get_or_allocate("b", &DEFAULT_POOL),
+                allocator.get_or_allocate("a", &DEFAULT_POOL)
             ],
             [
                 Some(2 * IDS_PER_POD),
@@ -59,9 +117,46 @@ mod tests {
         );
         allocator.retain(|uid| uid != "old");
         assert_eq!(
-            allocator.get_or_allocate("c"),
+            allocator.get_or_allocate("c", &DEFAULT_POOL),
             Some(IDS_PER_POD),
             "a released range is reused"
         );
+    }
+
+    #[test]
+    fn only_new_pods_are_confined_to_the_pool() {
+        let mut allocator = UsernsAllocator::default();
+        allocator.record("old", IDS_PER_POD);
+        let pool = 5 * IDS_PER_POD..6 * IDS_PER_POD;
+        assert_eq!(
+            ["a", "b", "old"].map(|uid| allocator.get_or_allocate(uid, &pool)),
+            [Some(pool.start), None, Some(IDS_PER_POD)]
+        );
+    }
+
+    #[test]
+    fn pool_is_the_subordinate_range_of_the_kubelet_user() {
+        let etc = tempfile::tempdir().unwrap();
+        let write = |file, text| std::fs::write(etc.path().join(file), text).unwrap();
+        assert_eq!(read_pool(etc.path()).unwrap(), DEFAULT_POOL);
+        write("passwd", "kubelet:x:990:991::/:/bin/false\n");
+        for (text, expected) in [
+            ("kubelet2:100000:65536\n", Some(DEFAULT_POOL)),
+            ("a:1:2\nkubelet:131072:65536\n", Some(131_072..196_608)),
+            ("990:131072:65536", Some(131_072..196_608)),
+            ("kubelet:65536:4294901760", Some(65_536..u32::MAX)),
+            ("kubelet:0:65536", None),
+            ("kubelet:100000:65536", None),
+            ("kubelet:65536:1000", None),
+            ("kubelet:65536", None),
+            ("kubelet:65536:65536\nkubelet:131072:65536", None),
+        ] {
+            write("subuid", text);
+            write("subgid", text);
+            assert_eq!(read_pool(etc.path()).ok(), expected, "{text}");
+        }
+        write("subuid", "kubelet:65536:65536");
+        write("subgid", "kubelet:131072:65536");
+        assert!(read_pool(etc.path()).is_err());
     }
 }

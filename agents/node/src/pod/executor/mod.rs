@@ -356,6 +356,9 @@ impl NodeContext {
                      support user namespaces"
                 );
             }
+            if let (None, Err(error)) = (settings.userns_base, &self.userns_pool) {
+                bail!("cannot allocate a user namespace: {error:#}; fix it and restart the agent");
+            }
             settings.userns_base.context(
                 "cannot allocate a user namespace: all ID ranges on this node are in use",
             )?;

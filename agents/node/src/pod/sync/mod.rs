@@ -654,8 +654,9 @@ impl SyncLoop {
             state.begin(&timing, now);
             state.is_first_period = started_ms.is_some_and(|at| now - at < timing.period_ms);
         }
+        let userns_pool = self.ctx.userns_pool.as_ref().unwrap_or(&(0..0));
         let userns_base = (spec(&entry.pod).host_users == Some(false))
-            .then(|| self.userns_allocator.get_or_allocate(uid))
+            .then(|| self.userns_allocator.get_or_allocate(uid, userns_pool))
             .flatten();
         let work = PodWork {
             pod: Arc::clone(&entry.pod),
