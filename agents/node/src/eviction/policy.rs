@@ -222,7 +222,8 @@ pub struct ImageGcPolicy {
     pub high_threshold_percent: u8,
     /// Garbage collection frees space down to this disk usage.
     pub low_threshold_percent: u8,
-    /// An image that was used within this time is removed only under disk pressure.
+    /// An image that was first detected within this time is never removed. One that was used within
+    /// it is removed only under disk pressure.
     pub minimum_age: Duration,
 }
 

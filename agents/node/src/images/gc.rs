@@ -8,9 +8,23 @@ use kontiki_base::env::MonoTime;
 
 use crate::runtime::wire::Image;
 
-/// The time at which each image was last seen in use, or else first detected.
+/// The event from which the minimum age of an image counts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum AgeSince {
+    FirstDetection,
+    LastUse,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ImageRecord {
+    first_detected: MonoTime,
+    /// Equals `first_detected` until the image is seen in use.
+    last_used: MonoTime,
+}
+
+/// The record of each image, by ID.
 #[derive(Debug, Default)]
-pub(crate) struct ImageRecords(BTreeMap<String, MonoTime>);
+pub(crate) struct ImageRecords(BTreeMap<String, ImageRecord>);
 
 /// Returns whether the image came from a registry. A pull records a digest in the image's own
 /// repository. An imported image has none, and may be the only copy.
@@ -35,6 +49,7 @@ impl ImageRecords {
         mut images: Vec<Image>,
         used: &BTreeSet<String>,
         minimum_age: Duration,
+        since: AgeSince,
         now: MonoTime,
     ) -> Vec<Image> {
         let in_use = |image: &Image| {
@@ -44,30 +59,34 @@ impl ImageRecords {
                     .iter()
                     .any(|digest| used.contains(digest))
         };
-        let last_used = |image: &Image| {
-            self.0
-                .get(&image.id)
-                .copied()
-                .filter(|_| !in_use(image))
-                .unwrap_or(now)
+        let record = |image: &Image| {
+            let known = self.0.get(&image.id);
+            ImageRecord {
+                first_detected: known.map_or(now, |r| r.first_detected),
+                last_used: known
+                    .filter(|_| !in_use(image))
+                    .map_or(now, |r| r.last_used),
+            }
         };
         self.0 = images
             .iter()
-            .map(|image| (image.id.clone(), last_used(image)))
+            .map(|image| (image.id.clone(), record(image)))
             .collect();
         images.retain(|image| {
-            !image.pinned
-                && !in_use(image)
-                && was_pulled(image)
-                && now.since(self.0[&image.id]) >= minimum_age
+            let age = now.since(match since {
+                AgeSince::FirstDetection => self.0[&image.id].first_detected,
+                AgeSince::LastUse => self.0[&image.id].last_used,
+            });
+            !image.pinned && !in_use(image) && was_pulled(image) && age >= minimum_age
         });
-        images.sort_by_key(|image| self.0[&image.id]);
+        images.sort_by_key(|image| self.0[&image.id].last_used);
         images
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::AgeSince::{FirstDetection, LastUse};
     use super::*;
 
     #[test]
@@ -96,19 +115,24 @@ mod tests {
             },
         ];
         let mut records = ImageRecords::default();
-        let mut removable_at = |second, used: &[&str]| {
+        let mut removable_at = |second, since, used: &[&str]| {
             let used = used.iter().map(|id| (*id).to_owned()).collect();
             let now = MonoTime::default().plus(Duration::from_secs(second));
             records
-                .removable_images(images.clone(), &used, Duration::from_secs(100), now)
+                .removable_images(images.clone(), &used, Duration::from_secs(100), since, now)
                 .into_iter()
                 .map(|image| image.id)
                 .collect::<Vec<_>>()
         };
-        assert!(removable_at(0, &[]).is_empty());
-        assert_eq!(removable_at(100, &["busy", "recent"]), ["old"]);
+        assert!(removable_at(0, LastUse, &[]).is_empty());
+        assert_eq!(removable_at(100, LastUse, &["busy", "recent"]), ["old"]);
+        assert_eq!(removable_at(101, LastUse, &["busy"]), ["old"]);
         assert_eq!(
-            removable_at(200, &["r.example:5000/busy@sha256:1"]),
+            removable_at(101, FirstDetection, &["busy"]),
+            ["old", "recent"]
+        );
+        assert_eq!(
+            removable_at(200, LastUse, &["r.example:5000/busy@sha256:1"]),
             ["old", "recent"]
         );
     }

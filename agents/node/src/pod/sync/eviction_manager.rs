@@ -25,7 +25,7 @@ use crate::eviction::policy::{PressureCondition, Signal};
 use crate::eviction::rank;
 use crate::eviction::stats::{self, PodUsage, SignalObservations};
 use crate::eviction::thresholds::{MetThreshold, ThresholdTracker, is_disk_low};
-use crate::images::gc::ImageRecords;
+use crate::images::gc::{AgeSince, ImageRecords};
 use crate::metrics::METRICS;
 use crate::pod::lifecycle::grace_period_seconds;
 use crate::pod_spec::{containers, init_containers, spec};
@@ -248,7 +248,7 @@ impl EvictionManager {
                 // Pulling a recently used image again costs less than evicting a pod.
                 if should_remove_images
                     && self
-                        .remove_unused_images(&snapshot, i64::MAX, Duration::ZERO)
+                        .remove_unused_images(&snapshot, i64::MAX, AgeSince::FirstDetection)
                         .await?
                 {
                     return Ok(());
@@ -342,7 +342,7 @@ impl EvictionManager {
             0
         };
         let has_removed = self
-            .remove_unused_images(&self.list_pods().await, bytes_to_free, policy.minimum_age)
+            .remove_unused_images(&self.list_pods().await, bytes_to_free, AgeSince::LastUse)
             .await?;
         if is_full && !has_removed {
             let message = format!(
@@ -390,11 +390,11 @@ impl EvictionManager {
         &self,
         snapshot: &PodSnapshot,
         mut bytes_to_free: i64,
-        minimum_age: Duration,
+        since: AgeSince,
     ) -> Result<bool, RuntimeError> {
-        if self.ctx.policy.image_gc.is_none() {
+        let Some(policy) = self.ctx.policy.image_gc else {
             return Ok(false);
-        }
+        };
         let runtime = &self.ctx.runtime;
         let mut image_records = self.image_records.lock().await;
         let mut names: BTreeSet<&String> = self.image_store.sandbox_image.iter().collect();
@@ -432,7 +432,8 @@ impl EvictionManager {
         for image in image_records.removable_images(
             runtime.list_images().await?,
             &used,
-            minimum_age,
+            policy.minimum_age,
+            since,
             self.ctx.env.now_mono(),
         ) {
             if bytes_to_free <= 0 {

@@ -32,10 +32,13 @@ async fn manager_without_pods(fixture: &Fixture) -> EvictionManager {
 }
 
 #[tokio::test]
-async fn recent_image_is_removed_before_a_pod_is_evicted() {
+async fn new_image_survives_disk_pressure_until_its_minimum_age() {
     let fixture = Fixture::new().await;
     fixture.runtime.import_image("x@sha256:1");
     let manager = manager_without_pods(&fixture).await;
+    manager.reclaim(&[DISK_IS_LOW]).await.unwrap();
+    assert_eq!(fixture.runtime.list_images().await.unwrap().len(), 1);
+    fixture.env.skipped_seconds.store(120, Ordering::Relaxed);
     manager.reclaim(&[DISK_IS_LOW]).await.unwrap();
     assert_eq!(fixture.runtime.list_images().await.unwrap(), []);
 }
