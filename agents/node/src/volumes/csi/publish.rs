@@ -98,9 +98,10 @@ pub(in crate::volumes) fn is_unmounted(target: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     // A mount point that is missing or broken, as after a crash of a FUSE daemon, is published
-    // again as well.
+    // again as well. `canonicalize` alone does not access the mounted file system.
     target
-        .canonicalize()
+        .metadata()
+        .and_then(|_| target.canonicalize())
         .map_or(Ok(true), |target| Ok(!tmpfs::is_mounted(&target)?))
 }
 
@@ -350,13 +351,14 @@ pub(in crate::volumes) async fn publish(
 /// is staged. A driver may refuse to stage it again, for example with another `fsGroup`.
 async fn is_mounted_for_a_pod(staging_path: &Path, root_dir: &RootDir) -> io::Result<bool> {
     for (dir, record) in in_use::all_records(root_dir).await?.into_iter().flatten() {
-        if !record.waiting
-            && record.staging.as_deref() == Some(staging_path)
-            && !blocking::probe_volume(&record.target(&dir), is_unmounted)
-                .await
-                .unwrap_or(true)
-        {
-            return Ok(true);
+        if record.waiting || record.staging.as_deref() != Some(staging_path) {
+            continue;
+        }
+        match blocking::probe_volume(&record.target(&dir), is_unmounted).await {
+            Ok(true) => {}
+            Ok(false) => return Ok(true),
+            // The probe of a hung volume would time out once for each pod.
+            Err(_) => break,
         }
     }
     Ok(false)

@@ -428,3 +428,32 @@ async fn hung_volume_does_not_delay_the_expansion_of_others() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn volume_is_staged_again_after_its_fuse_daemon_has_crashed() {
+    use nix::mount::{MsFlags, mount, umount};
+    use std::os::fd::AsRawFd as _;
+    if !crate::volumes::isolation_tests::enter_mount_namespace() {
+        return;
+    }
+    let Ok(daemon) = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/fuse")
+    else {
+        return;
+    };
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    let target = f.root_dir.join("pods/p/volumes/kubernetes.io~csi/pv/mount");
+    let options = format!(
+        "fd={},rootmode=40000,user_id=0,group_id=0",
+        daemon.as_raw_fd()
+    );
+    let fuse = Some("fuse");
+    mount(fuse, &target, fuse, MsFlags::empty(), Some(&*options)).unwrap();
+    drop(daemon);
+    f.prepare(&pod("q")).await.unwrap();
+    umount(&target).unwrap();
+    assert_eq!(f.calls("stage"), 2);
+}
