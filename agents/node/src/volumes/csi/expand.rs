@@ -255,6 +255,11 @@ impl MountedVolume<'_> {
     /// Returns `None` if the volume is not expandable, or its PVC cannot be read at the moment.
     async fn get_pvc(&self) -> Option<PersistentVolumeClaim> {
         let (namespace, name) = self.record.grows.as_ref()?;
+        // A driver refuses to expand a volume that a reboot has unmounted, and that error is final.
+        let boot_id = &self.record.boot_id;
+        if boot_id.is_some() && *boot_id != in_use::current_boot_id().await {
+            return None;
+        }
         let key = ObjectKey::new(namespace, name);
         let object = self.client.get(Kind::PersistentVolumeClaim, &key).await;
         let pvc = object.and_then(|object| object.parse());
@@ -290,15 +295,28 @@ impl MountedVolume<'_> {
         };
         let mut size = capacity;
         if let Some(pending) = pending_size(pvc, &pv) {
+            if !self.driver_can_expand().await? {
+                return Ok(false);
+            }
             self.expand_and_report(pvc.clone(), &pv, pending).await?;
             size = bytes(pending);
-        } else if is_expanded_on_every_node(pvc) && record.size.is_some_and(|old| old < size) {
+        } else if is_expanded_on_every_node(pvc)
+            && record.size.is_some_and(|old| old < size)
+            && self.driver_can_expand().await?
+        {
             self.call_driver(&pv, size).await?.map_err(driver_error)?;
         }
         if record.size.replace(size) != Some(size) {
             checkpoint::save(&record_file, &record).await?;
         }
         Ok(size != capacity)
+    }
+
+    /// An upgrade of the driver can change the answer while the volume is mounted.
+    async fn driver_can_expand(&self) -> anyhow::Result<bool> {
+        let driver = Driver::find(self.root_dir, &self.record.driver).await?;
+        let capabilities = driver.node_capabilities().await?;
+        Ok(capabilities.contains(&NodeCapability::ExpandVolume))
     }
 
     async fn expand_and_report(

@@ -36,6 +36,11 @@ pub(super) async fn lock_volume(volume_handle: &str) -> OwnedMutexGuard<()> {
     VOLUME_LOCKS.lock(volume_handle.as_ref()).await
 }
 
+pub(super) async fn current_boot_id() -> Option<String> {
+    let id = tokio::fs::read_to_string("/proc/sys/kernel/random/boot_id").await;
+    Some(id.ok()?.trim().to_owned())
+}
+
 /// The checkpoint of one CSI volume of a pod.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -49,9 +54,10 @@ pub(super) struct VolumeRecord {
     pub(super) inline: bool,
     /// Whether the driver has certainly not published the volume for this pod.
     pub(super) waiting: bool,
-    /// The namespace and name of the PVC, once the volume is mounted, if the driver supports node
-    /// expansion.
+    /// The namespace and name of the PVC, once the volume is mounted for writing.
     pub(super) grows: Option<(String, String)>,
+    /// The boot in which `grows` was set. Earlier versions did not record it.
+    pub(super) boot_id: Option<String>,
     /// Whether the driver sets `requiresRepublish`, so that the volume is republished periodically
     /// to refresh its contents.
     pub(super) again: bool,

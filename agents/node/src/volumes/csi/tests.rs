@@ -33,6 +33,7 @@ struct Behavior {
     failure: Option<(&'static str, tonic::Code)>,
     info: Option<wire::NodeGetInfoResponse>,
     lacks_mount_group: bool,
+    lacks_expansion: bool,
     name: Option<&'static str>,
 }
 
@@ -174,8 +175,10 @@ impl Node for FakeDriver {
         let mut capabilities = vec![
             capability(rpc::Type::StageUnstageVolume),
             capability(rpc::Type::GetVolumeStats),
-            capability(rpc::Type::ExpandVolume),
         ];
+        if !self.2.lock().unwrap().lacks_expansion {
+            capabilities.push(capability(rpc::Type::ExpandVolume));
+        }
         if !self.2.lock().unwrap().lacks_mount_group {
             capabilities.push(capability(rpc::Type::VolumeMountGroup));
         }

@@ -14,6 +14,7 @@ use crate::eviction::headroom::Headroom;
 use crate::volumes::VolumeContext;
 use crate::volumes::csi::{Driver, node_info, run_csi_tasks};
 
+mod expansion;
 mod limits;
 mod paths;
 mod registration;

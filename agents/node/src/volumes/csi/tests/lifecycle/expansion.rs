@@ -1,0 +1,43 @@
+//! Tests of expansions that must wait.
+
+use super::*;
+use crate::host::checkpoint;
+use crate::volumes::csi::expand;
+
+#[tokio::test]
+async fn mounted_volume_grows_once_its_driver_supports_expansion() {
+    let f = Fixture::new().await;
+    f.driver.2.lock().unwrap().lacks_expansion = true;
+    f.expand_in_controller("2");
+    let pending = f.get(PVC);
+    f.prepare(&pod("p")).await.unwrap();
+    assert_eq!((f.calls("expand"), f.get(PVC)), (0, pending));
+    f.driver.2.lock().unwrap().lacks_expansion = false;
+    f.run_until("expanded", || f.calls("expand to 2") == 1)
+        .await;
+}
+
+#[tokio::test]
+async fn expansion_waits_until_the_volume_is_mounted_again_after_a_reboot() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    let dir = f.root_dir.join("pods/p/volumes/kubernetes.io~csi/pv");
+    let file = dir.join("vol_data.json");
+    let mut record: Value = checkpoint::read(&file).unwrap().unwrap();
+    let recorded = std::mem::replace(&mut record["boot_id"], json!("earlier"));
+    checkpoint::write(&file, &record).unwrap();
+    f.expand_in_controller("2");
+    let cache = ObjectCache::new(f.client.clone(), Arc::new(SystemEnv::new()));
+    let record = serde_json::from_value(record).unwrap();
+    Box::pin(expand::expand_before_start(
+        &dir,
+        &record,
+        &f.root_dir,
+        &cache,
+    ))
+    .await;
+    assert_eq!(f.calls("expand"), 0);
+    assert!(recorded.is_string());
+    f.prepare(&pod("p")).await.unwrap();
+    assert_eq!(f.calls("expand"), 1);
+}
