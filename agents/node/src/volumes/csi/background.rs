@@ -29,6 +29,7 @@ pub(in crate::volumes) async fn run_csi_tasks(ctx: &VolumeContext<'_>) {
     let repairer = async {
         loop {
             ctx.env.sleep(REPAIR_INTERVAL).await;
+            staging::report_unreadable_records(ctx).await;
             let repair = node_info::repair(ctx.node_name, ctx.root_dir, ctx.client);
             if let Err(error) = Box::pin(repair).await {
                 tracing::info!(%error, "cannot verify the node's CSI drivers in the API; retrying");

@@ -95,23 +95,34 @@ impl VolumeRecord {
     }
 }
 
-impl StagedVolume {
-    pub(super) fn record_file(&self, root_dir: &RootDir) -> PathBuf {
-        let digest = Sha256::digest(self.path.as_os_str().as_encoded_bytes());
-        root_dir
-            .data_dir()
-            .join(STAGED_DIR)
-            .join(format!("{digest:x}.json"))
-    }
+pub(super) fn staged_record_file(root_dir: &RootDir, staging_path: &Path) -> PathBuf {
+    let digest = Sha256::digest(staging_path.as_os_str().as_encoded_bytes());
+    root_dir
+        .data_dir()
+        .join(STAGED_DIR)
+        .join(format!("{digest:x}.json"))
 }
 
-pub(super) async fn staged_volumes(root_dir: &RootDir) -> io::Result<Vec<StagedVolume>> {
+pub(super) fn read_staged_volume(file: &Path) -> io::Result<Option<StagedVolume>> {
+    checkpoint::read(file).map_err(|error| {
+        io::Error::other(format!(
+            "cannot read the record of a staged CSI volume, so no volume is detached from this \
+             node ({error}): unmount any staged volume that no pod uses, then remove {}",
+            file.display()
+        ))
+    })
+}
+
+/// Returns each staged volume, or the reason why its record cannot be read.
+pub(super) async fn staged_volumes(
+    root_dir: &RootDir,
+) -> io::Result<Vec<io::Result<StagedVolume>>> {
     blocking::with_path(&root_dir.data_dir().join(STAGED_DIR), |dir| {
         let files = checkpoint::list(dir)?.into_iter();
-        files
+        Ok(files
             .filter(|file| file.extension().is_some_and(|e| e == "json"))
-            .filter_map(|file| checkpoint::read(&file).transpose())
-            .collect()
+            .filter_map(|file| read_staged_volume(&file).transpose())
+            .collect())
     })
     .await
 }
@@ -205,10 +216,11 @@ async fn report(
         .chain(
             staged
                 .iter()
+                .flatten()
                 .map(|s| unique_volume_name(&s.driver, &s.volume)),
         )
         .collect();
-    if records.iter().any(Result::is_err) {
+    if records.iter().any(Result::is_err) || staged.iter().any(Result::is_err) {
         // An unreadable record can be that of any volume, so none is released.
         let node: Value = client
             .get(Kind::Node, &ObjectKey::new("", node_name))

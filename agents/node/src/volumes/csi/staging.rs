@@ -24,14 +24,19 @@ use crate::volumes::context::VolumeContext;
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Records a volume as staged, unless it already is. Returns whether the record is new.
+/// Records a volume as staged, unless it has a valid record. Returns whether the record is new.
 pub(super) async fn record(staged: &StagedVolume, root_dir: &RootDir) -> io::Result<bool> {
-    let file = staged.record_file(root_dir);
-    let is_new = !tokio::fs::try_exists(&file).await?;
-    if is_new {
+    let file = in_use::staged_record_file(root_dir, &staged.path);
+    let existing = checkpoint::load::<StagedVolume>(&file).await;
+    if !matches!(existing, Ok(Some(_))) {
         checkpoint::save(&file, staged).await?;
     }
-    Ok(is_new)
+    Ok(matches!(existing, Ok(None)))
+}
+
+async fn readable_volumes(root_dir: &RootDir) -> io::Result<Vec<StagedVolume>> {
+    let staged = in_use::staged_volumes(root_dir).await?;
+    Ok(staged.into_iter().flatten().collect())
 }
 
 /// Returns the staging path of a raw block volume. CSI allows only one for each volume, so a path
@@ -41,7 +46,7 @@ pub(super) async fn choose_block_path(
     pv_name: &str,
     source: &CSIPersistentVolumeSource,
 ) -> anyhow::Result<PathBuf> {
-    let mut staged = in_use::staged_volumes(root_dir).await?;
+    let mut staged = readable_volumes(root_dir).await?;
     let records = in_use::all_records(root_dir).await?;
     staged.extend(
         records
@@ -58,6 +63,9 @@ pub(super) async fn choose_block_path(
         staged.iter().all(|other| other.path != path),
         "the volume of an earlier PV with the name {pv_name} is still staged"
     );
+    // An unreadable record for this path can be that of such a volume.
+    let file = in_use::staged_record_file(root_dir, &path);
+    blocking::with_path(&file, in_use::read_staged_volume).await?;
     Ok(path)
 }
 
@@ -108,8 +116,19 @@ pub(super) async fn run_unstager(ctx: &VolumeContext<'_>) {
     }
 }
 
+/// Warns about each unreadable record, because it keeps all volumes of the node attached.
+pub(super) async fn report_unreadable_records(ctx: &VolumeContext<'_>) {
+    // `run_unstager` logs a failure to list the records.
+    let staged = in_use::staged_volumes(ctx.root_dir).await;
+    for error in staged.into_iter().flatten().filter_map(Result::err) {
+        tracing::warn!("{error}");
+        ctx.events
+            .warn_node(ctx.node_name, "FailedUnmountDevice", &error.to_string());
+    }
+}
+
 async fn unused_volumes(root_dir: &RootDir) -> io::Result<Vec<StagedVolume>> {
-    let mut staged = in_use::staged_volumes(root_dir).await?;
+    let mut staged = readable_volumes(root_dir).await?;
     if !staged.is_empty() {
         let records = io::Result::<Vec<_>>::from_iter(in_use::all_records(root_dir).await?)?;
         let used: BTreeSet<_> = records
@@ -174,5 +193,5 @@ async fn remove_files(staged: &StagedVolume, root_dir: &RootDir) -> io::Result<(
             "the staging directory of a volume was not removed"
         );
     }
-    tokio::fs::remove_file(staged.record_file(root_dir)).await
+    tokio::fs::remove_file(in_use::staged_record_file(root_dir, &staged.path)).await
 }

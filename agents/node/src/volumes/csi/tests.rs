@@ -227,7 +227,7 @@ fn pod(uid: &str) -> Pod {
 async fn remove_and_unstage(root_dir: &RootDir, uid: &str) {
     remove(root_dir, uid).await.unwrap();
     for staged in super::in_use::staged_volumes(root_dir).await.unwrap() {
-        super::staging::unstage_if_unused(&staged, root_dir)
+        super::staging::unstage_if_unused(&staged.unwrap(), root_dir)
             .await
             .unwrap();
     }

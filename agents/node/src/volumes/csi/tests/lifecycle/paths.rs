@@ -99,7 +99,36 @@ async fn corrupt_record_blocks_no_other_pod_and_its_volume_stays_staged() {
     f.prepare(&pod("q")).await.unwrap();
     remove(&f.root_dir, "q").await.unwrap();
     let staged = in_use::staged_volumes(&f.root_dir).await.unwrap();
-    staging::unstage_if_unused(&staged[0], &f.root_dir)
+    staging::unstage_if_unused(staged[0].as_ref().unwrap(), &f.root_dir)
         .await
         .unwrap_err();
+}
+
+#[tokio::test]
+async fn corrupt_staging_record_is_rewritten_from_that_of_a_pod() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    let files = checkpoint::list(&f.root_dir.data_dir().join("drivers/staged")).unwrap();
+    std::fs::write(&files[0], "{").unwrap();
+    remove(&f.root_dir, "p").await.unwrap();
+    checkpoint::read::<Value>(&files[0]).unwrap();
+    f.run_until("released", || !f.is_in_use()).await;
+    assert_eq!(f.calls("unstage"), 1);
+}
+
+#[tokio::test]
+async fn corrupt_staging_record_blocks_only_detaching_and_is_reported() {
+    let f = Fixture::new().await;
+    let file = f.root_dir.data_dir().join("drivers/staged/other.json");
+    checkpoint::write(&file, &"corrupt").unwrap();
+    f.prepare(&pod("p")).await.unwrap();
+    remove(&f.root_dir, "p").await.unwrap();
+    f.run_until("unstaged and reported", || {
+        let events = f.server.state().events.concat();
+        f.calls("unstage") == 1 && events.contains("FailedUnmountDevice")
+    })
+    .await;
+    assert!(f.is_in_use());
+    std::fs::remove_file(file).unwrap();
+    f.run_until("released", || !f.is_in_use()).await;
 }
