@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::Duration;
 
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
@@ -16,6 +17,7 @@ use kontiki_proto::csi as wire;
 use kontiki_proto::csi::identity_client::IdentityClient;
 use kontiki_proto::plugin::registration_client::RegistrationClient;
 use kontiki_proto::plugin::{InfoRequest, RegistrationStatus};
+use nix::libc::{EMFILE, ENFILE, ENOMEM};
 
 use super::driver::{Driver, driver_error};
 use super::node_info;
@@ -43,12 +45,27 @@ fn list_sockets(dir: &Path) -> std::io::Result<BTreeMap<PathBuf, SocketId>> {
             Ok(m) if m.file_type().is_socket() => {
                 sockets.insert(path, (m.ino(), m.ctime(), m.ctime_nsec()));
             }
-            Ok(m) if m.is_dir() && !path.is_symlink() => sockets.extend(list_sockets(&path)?),
+            Ok(m) if m.is_dir() && !path.is_symlink() => sockets.extend(list_subdirectory(&path)?),
             // A plugin can remove its socket at any moment.
             _ => {}
         }
     }
     Ok(sockets)
+}
+
+/// Skips an unreadable directory. Fails if the agent itself is out of resources, so that the
+/// directory's plugins stay registered.
+fn list_subdirectory(dir: &Path) -> std::io::Result<BTreeMap<PathBuf, SocketId>> {
+    static WARNING: Once = Once::new();
+    match list_sockets(dir) {
+        Err(error) if !matches!(error.raw_os_error(), Some(EMFILE | ENFILE | ENOMEM)) => {
+            WARNING.call_once(|| {
+                tracing::warn!(dir = %dir.display(), %error, "cannot search for plugin sockets");
+            });
+            Ok(BTreeMap::new())
+        }
+        result => result,
+    }
 }
 
 /// The node with which drivers register.
@@ -302,4 +319,31 @@ async fn register_csi_driver(
         name: driver.name.clone(),
         csi_driver: Some(driver),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use nix::unistd::setfsuid;
+
+    use super::*;
+
+    #[test]
+    fn unreadable_subdirectory_hides_no_other_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        let [socket, private] = ["a.sock", "private"].map(|name| dir.path().join(name));
+        std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        std::fs::create_dir(&private).unwrap();
+        for (path, mode) in [(dir.path(), 0o755), (&*private, 0o000)] {
+            std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
+        }
+        // Root can read any directory. This changes the user only for the current thread.
+        let user = setfsuid(65534.into());
+        let is_reachable = socket.exists();
+        let sockets = list_sockets(dir.path());
+        setfsuid(user);
+        std::fs::remove_dir(private).unwrap();
+        assert!(!is_reachable || sockets.unwrap().contains_key(&socket));
+    }
 }
