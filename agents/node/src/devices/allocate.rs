@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use super::inventory::{DeviceInventory, PluginResource};
+use super::pod_checkpoint;
 use crate::host::blocking::{self, KeyedLocks};
 use crate::host::checkpoint;
 use crate::host::paths::{RootDir, pod_dir};
@@ -51,9 +52,7 @@ fn plugin_error(status: tonic::Status) -> anyhow::Error {
 }
 
 async fn load_allocations(pod_dir: &Path) -> io::Result<Vec<DeviceAllocation>> {
-    checkpoint::load(&pod_dir.join(CHECKPOINT_FILE))
-        .await
-        .map(Option::unwrap_or_default)
+    pod_checkpoint::load(pod_dir, CHECKPOINT_FILE).await
 }
 
 /// Returns the devices that are allocated to a container.
@@ -179,8 +178,16 @@ async fn satisfy(
     }
     let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
     let _guard = POD_LOCKS.lock(dir.as_ref()).await;
-    let (mut own, previous): (Vec<_>, Vec<_>) = load_allocations(&dir)
-        .await?
+    let saved = match load_allocations(&dir).await {
+        // A pod without a sandbox uses no devices.
+        Err(error) if sandbox.is_empty() && pod_checkpoint::is_corrupt(&error) => {
+            tracing::warn!(dir = %dir.display(), "discarding a corrupt {CHECKPOINT_FILE}");
+            release(&dir).await?;
+            Vec::new()
+        }
+        saved => saved?,
+    };
+    let (mut own, previous): (Vec<_>, Vec<_>) = saved
         .into_iter()
         .partition(|a| a.sandbox.is_empty() || a.sandbox == sandbox);
     let missing = Vec::from_iter(requests.iter().filter(|r| r.find_in(&own).is_none()));
@@ -217,6 +224,7 @@ async fn lock_resources(
     guards
 }
 
+/// Fails on a corrupt checkpoint, because a device could otherwise be given to two pods.
 async fn devices_of_other_pods(
     root_dir: &RootDir,
     own_dir: &Path,

@@ -26,6 +26,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::dra_drivers;
 use super::dra_health::DeviceKey;
+use super::pod_checkpoint;
 use crate::host::blocking::{self, KeyedLocks};
 use crate::host::checkpoint;
 use crate::host::paths::{RootDir, pod_dir};
@@ -118,17 +119,28 @@ impl PreparedClaim {
 }
 
 async fn load_claims(pod_dir: &Path) -> io::Result<Vec<PreparedClaim>> {
-    checkpoint::load(&pod_dir.join(CHECKPOINT_FILE))
-        .await
-        .map(Option::unwrap_or_default)
+    pod_checkpoint::load(pod_dir, CHECKPOINT_FILE).await
+}
+
+/// Preparation can do without a corrupt checkpoint, because the allocations are in the API.
+fn skip_corrupt(error: io::Error) -> io::Result<Vec<PreparedClaim>> {
+    if !pod_checkpoint::is_corrupt(&error) {
+        return Err(error);
+    }
+    tracing::warn!(%error, "preparing ResourceClaims despite a corrupt checkpoint");
+    Ok(Vec::new())
 }
 
 /// Returns the claims of all pods except the one in `own_dir`.
-async fn load_other_claims(root_dir: &RootDir, own_dir: &Path) -> io::Result<Vec<PreparedClaim>> {
+async fn load_other_claims(
+    root_dir: &RootDir,
+    own_dir: &Path,
+    on_error: fn(io::Error) -> io::Result<Vec<PreparedClaim>>,
+) -> io::Result<Vec<PreparedClaim>> {
     let mut claims = Vec::new();
     for dir in blocking::with_path(&root_dir.join("pods"), checkpoint::list).await? {
         if dir != own_dir {
-            claims.extend(load_claims(&dir).await?);
+            claims.extend(load_claims(&dir).await.or_else(on_error)?);
         }
     }
     Ok(claims)
@@ -197,7 +209,7 @@ pub(crate) async fn prepare(pod: &Pod, root_dir: &RootDir, client: &Client) -> a
         return Ok(());
     }
     let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
-    let mut claims = load_claims(&dir).await?;
+    let mut claims = load_claims(&dir).await.or_else(skip_corrupt)?;
     if claims.is_empty() {
         claims = fetch_claims(pod, client).await?;
         admit_claims(root_dir, &dir, &claims).await?;
@@ -227,7 +239,7 @@ async fn admit_claims(
     claims: &[PreparedClaim],
 ) -> anyhow::Result<()> {
     let _guards = lock_claims(claims).await;
-    let others = load_other_claims(root_dir, dir).await?;
+    let others = load_other_claims(root_dir, dir, skip_corrupt).await?;
     for claim in claims {
         for driver in claim.drivers.keys() {
             dra_drivers::endpoint(root_dir, driver).await?;
@@ -386,7 +398,8 @@ pub(crate) async fn unprepare(root_dir: &RootDir, uid: &str) -> anyhow::Result<(
         return Ok(());
     }
     let _guards = lock_claims(&prepared).await;
-    let others = load_other_claims(root_dir, &dir).await?;
+    // A pod with a corrupt checkpoint may share any of these claims.
+    let others = load_other_claims(root_dir, &dir, Err).await?;
     prepared.retain(|claim| others.iter().all(|other| other.uid != claim.uid));
     for claim in &prepared {
         for driver in claim.drivers.keys() {

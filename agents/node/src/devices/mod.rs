@@ -9,6 +9,7 @@
 //! - `dra`: prepares and unprepares ResourceClaims
 //! - `dra_drivers`: the running instances of DRA drivers
 //! - `health`, `dra_health`: the health of devices, in container statuses and from DRA drivers
+//! - `pod_checkpoint`: reads what `allocate` and `dra` have recorded for a pod
 //! - `cdi`: resolves CDI devices for runtimes that cannot
 
 mod allocate;
@@ -18,6 +19,7 @@ mod dra_drivers;
 mod dra_health;
 mod health;
 mod inventory;
+mod pod_checkpoint;
 mod registration;
 
 pub(crate) use allocate::{allocate, allocate_pod, allocated_devices, apply_allocation, release};

@@ -118,7 +118,12 @@ impl PodResourcesLister for PodResourcesService {
     ) -> Result<Response<wire::ListPodResourcesResponse>, Status> {
         let mut pod_resources = Vec::new();
         for pod in self.active_pods() {
-            pod_resources.push(self.describe(&pod).await?);
+            match self.describe(&pod).await {
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    tracing::warn!(%error, "omitting a pod from the list of pod resources");
+                }
+                described => pod_resources.push(described?),
+            }
         }
         Ok(Response::new(wire::ListPodResourcesResponse {
             pod_resources,
@@ -172,7 +177,11 @@ mod tests {
             inventory: Arc::default(),
             pod_registry: Arc::default(),
         };
-        for (name, phase) in [("train", "Running"), ("done", "Succeeded")] {
+        for (name, phase) in [
+            ("train", "Running"),
+            ("done", "Succeeded"),
+            ("corrupt", "Running"),
+        ] {
             let pod = json!({
                 "metadata": {"name": name, "namespace": "d", "uid": name},
                 "spec": {
@@ -193,6 +202,7 @@ mod tests {
         ]);
         checkpoint::write(&dir.path().join("pods/train/devices.json"), &allocation).unwrap();
         checkpoint::write(&dir.path().join("pods/train/claims.json"), &claims).unwrap();
+        checkpoint::write(&dir.path().join("pods/corrupt/devices.json"), &0).unwrap();
         let server = tokio::spawn(service.serve());
         while !dir.path().join(SOCKET).exists() {
             assert!(!server.is_finished());
@@ -225,6 +235,7 @@ mod tests {
         };
         let got = client.get(request("train")).await.unwrap().into_inner();
         assert_eq!(got.pod_resources.as_ref(), Some(pod));
+        client.get(request("corrupt")).await.unwrap_err();
         client.get(request("done")).await.unwrap();
         let error = client.get(request("unknown")).await.unwrap_err();
         assert_eq!(error.code(), tonic::Code::NotFound);

@@ -278,3 +278,18 @@ async fn concurrent_pods_get_different_devices() {
     let results = futures::future::join_all(pods.iter().map(|pod| create_sandbox(&node, pod)));
     assert_eq!(results.await.iter().flatten().count(), 2);
 }
+
+#[tokio::test]
+async fn corrupt_checkpoint_blocks_allocations_only_while_its_containers_may_run() {
+    let (node, _plugin) = node_with_plugin("gpu.sock").await;
+    let [p, q] = ["p", "q"].map(|uid| {
+        checkpoint::write(&node.root.join(format!("pods/{uid}/devices.json")), &0).unwrap();
+        pod(uid, &[], &[container("c", 1)])
+    });
+    let error = create_sandbox(&node, &q).await.unwrap_err().to_string();
+    assert!(error.contains("pods/p/devices.json"), "{error}");
+    assert!(error.contains("delete the pod with UID p"), "{error}");
+    std::fs::write(node.root.join("pods/stray-file"), "").unwrap();
+    create_sandbox(&node, &p).await.unwrap();
+    create_sandbox(&node, &q).await.unwrap();
+}

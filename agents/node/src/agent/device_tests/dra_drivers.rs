@@ -199,3 +199,22 @@ async fn container_starts_without_a_claim_that_its_pod_does_not_need() {
     let devices = dra::container_cdi_devices(&pod, container, &node.root).await;
     assert!(devices.unwrap().is_empty());
 }
+
+#[tokio::test]
+async fn corrupt_checkpoint_blocks_only_unpreparing_until_it_is_rebuilt() {
+    let (node, driver) = node_with_driver(V1).await;
+    checkpoint::write(&node.root.join("pods/1/claims.json"), &0).unwrap();
+    prepare(&node, "2", "other", "1").await.unwrap();
+    let error = dra::unprepare(&node.root, "2")
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("pods/1/claims.json"), "{error}");
+    assert!(error.contains("delete the pod with UID 1"), "{error}");
+    prepare(&node, "1", "c", "0").await.unwrap();
+    dra::unprepare(&node.root, "2").await.unwrap();
+    assert_eq!(
+        driver.take_calls(),
+        ["prepare 2", "prepare 1", "unprepare 2"]
+    );
+}
