@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{
+    AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, Pod,
+};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
@@ -23,7 +25,6 @@ use super::pv_helpers::{
     claim_ref, claim_ref_key, csi_source, event_action, is_bound, is_reserved_for,
     patch_if_unchanged, volume_name,
 };
-use super::volumes_attached::{is_listed, listed_volumes};
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
@@ -71,6 +72,21 @@ const DETACH_REQUESTED_ANNOTATION: &str = "csi.kontiki.dev/detach-requested-at";
 /// Returns the name of a volume in a node's `status.volumesInUse`.
 pub fn unique_volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
+}
+
+/// Returns the node's `status.volumesAttached`.
+pub(super) fn listed_volumes(node: &Node) -> &[AttachedVolume] {
+    let status = node.status.as_ref();
+    status
+        .and_then(|s| s.volumes_attached.as_deref())
+        .unwrap_or_default()
+}
+
+pub(super) fn is_listed(node: &Node, source: &CSIPersistentVolumeSource) -> bool {
+    let name = unique_volume_name(&source.driver, &source.volume_handle);
+    listed_volumes(node)
+        .iter()
+        .any(|volume| volume.name == name)
 }
 
 pub(super) fn volumes_in_use(node: &Node) -> &[String] {

@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{AttachedVolume, CSIPersistentVolumeSource, Node};
+use k8s_openapi::api::core::v1::{AttachedVolume, Node};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
 use super::attach_detach::{
     MANAGED_ATTACH_ANNOTATION, attachments_of_volume, attachments_on_node, csi_source_of_pv,
-    is_in_use, pods_needing_volume, unique_volume_name, volumes_in_use,
+    is_in_use, is_listed, listed_volumes, pods_needing_volume, unique_volume_name, volumes_in_use,
 };
 use super::pod_pvcs;
 use super::pv_helpers::{is_bound, patch_status, volume_name};
@@ -80,20 +80,6 @@ fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
     for node in state.nodes.all().filter(|node| has_volumes(state, node)) {
         enqueue.object(&node.metadata);
     }
-}
-
-pub(super) fn listed_volumes(node: &Node) -> &[AttachedVolume] {
-    let status = node.status.as_ref();
-    status
-        .and_then(|s| s.volumes_attached.as_deref())
-        .unwrap_or_default()
-}
-
-pub(super) fn is_listed(node: &Node, source: &CSIPersistentVolumeSource) -> bool {
-    let name = unique_volume_name(&source.driver, &source.volume_handle);
-    listed_volumes(node)
-        .iter()
-        .any(|volume| volume.name == name)
 }
 
 fn has_volumes(state: &ClusterState, node: &Node) -> bool {
