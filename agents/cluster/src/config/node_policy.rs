@@ -121,7 +121,8 @@ pub(crate) struct NodePolicyArgs {
     )]
     image_gc_low_threshold: u8,
 
-    /// Minimum time since an image's last use before it can be removed
+    /// Minimum time since an image's last use before it can be removed. Under disk pressure, it
+    /// counts from when the image was first seen
     #[arg(
         long,
         value_name = "TIME",
