@@ -22,6 +22,7 @@ pub const V2: Strategy = Strategy {
 pub const V1: Strategy = Strategy {
     defaults: defaults::cluster::default_hpa_v1,
     validate: |hpa, errors| validate_hpa(&to_defaulted_v2(hpa.clone()), errors),
+    prepare_status: |hpa, _| conversion::derive_current_metrics(hpa),
     to_stored: Some(to_defaulted_v2),
     from_stored: Some(conversion::hpa_from_v2),
     ..V2

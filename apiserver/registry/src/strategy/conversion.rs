@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::hpa_annotations::{
     CURRENT, TARGET, behavior_to_v1, behavior_to_v2, metrics_to_v1, metrics_to_v2,
 };
-use crate::json::{at, ensure_map, list_at, remove_at, set_at};
+use crate::json::{at, copy_at, ensure_map, list_at, remove_at, set_at};
 use crate::schema::normalize_and_prune;
 
 /// Event fields whose names differ, as (`events.k8s.io/v1` name, core name).
@@ -170,6 +170,14 @@ pub fn hpa_from_v2(mut hpa: Value) -> Value {
     let conditions = remove_at(&mut hpa, &["status", "conditions"]).unwrap_or_default();
     set_annotation_unless_empty(&mut hpa, CONDITIONS_ANNOTATION, conditions);
     hpa
+}
+
+/// Sets the annotation that a read of this v1 status will have, so that the response to its write
+/// has it too.
+pub(super) fn derive_current_metrics(v1: &mut Value) {
+    let read = hpa_from_v2(hpa_to_v2(v1.clone()));
+    let path = ["metadata", "annotations", CURRENT_METRICS_ANNOTATION];
+    copy_at(v1, &read, &path);
 }
 
 /// Removes and decodes the annotation that holds the v2 field at `path`. As in Kubernetes, an

@@ -4,7 +4,7 @@ use kontiki_registry::resource_table::Registry;
 use kontiki_registry::strategy::conversion::{hpa_from_v2, hpa_to_v2};
 use serde_json::{Value, json};
 
-use crate::validation_cases::create;
+use crate::validation_cases::{create, update_status};
 
 fn annotated(name: &str, value: &Value) -> Value {
     let key = format!("autoscaling.alpha.kubernetes.io/{name}");
@@ -80,4 +80,18 @@ fn validation_sees_the_metrics_in_the_annotation() {
         });
         assert_eq!(create(&hpas, hpa).is_ok(), is_valid, "{value}");
     }
+}
+
+#[test]
+fn written_status_has_the_annotations_of_a_later_read() {
+    let hpas = Registry::builtin()
+        .resource("autoscaling", "v1", "horizontalpodautoscalers")
+        .unwrap();
+    let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"});
+    let spec = json!({"scaleTargetRef": target, "maxReplicas": 2});
+    let stored = create(&hpas, json!({"metadata": {"name": "h"}, "spec": spec})).unwrap();
+    let change = "/status/currentCPUUtilizationPercentage=1";
+    let written = update_status(&hpas, &stored, change).unwrap();
+    let read = hpa_from_v2(hpa_to_v2(written.clone()));
+    assert_eq!(written["metadata"], read["metadata"]);
 }
