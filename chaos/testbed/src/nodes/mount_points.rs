@@ -41,6 +41,15 @@ fn remove_marked(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Another process can remove [`CACHE_DIR`] between an open and a lock, and a third can create it
+/// again. The lock then protects nothing.
+fn is_current(locked: &File) -> bool {
+    let both = std::fs::metadata(CACHE_DIR)
+        .ok()
+        .zip(locked.metadata().ok());
+    both.is_some_and(|(current, locked)| current.ino() == locked.ino())
+}
+
 /// Creates the directories and takes the shared lock. The lock is held while the file is open, in
 /// this process or in a child that inherited it.
 pub(super) fn acquire() -> io::Result<File> {
@@ -52,9 +61,7 @@ pub(super) fn acquire() -> io::Result<File> {
             file => file?,
         };
         file.lock_shared()?;
-        if std::fs::metadata(CACHE_DIR).is_ok_and(|current| {
-            Some(current.ino()) == file.metadata().ok().map(|locked| locked.ino())
-        }) {
+        if is_current(&file) {
             OTHER_DIRS
                 .iter()
                 .try_for_each(|dir| create_marked(dir.as_ref()))?;
@@ -65,13 +72,17 @@ pub(super) fn acquire() -> io::Result<File> {
 
 /// Removes the directories unless they are locked. Succeeds if they do not exist.
 pub(super) fn release() -> io::Result<()> {
-    let file = match File::open(CACHE_DIR) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        file => file?,
-    };
+    match File::open(CACHE_DIR) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        file => release_opened(&file?),
+    }
+}
+
+pub(super) fn release_opened(file: &File) -> io::Result<()> {
     match file.try_lock() {
         Err(TryLockError::WouldBlock) => return Ok(()),
         Err(TryLockError::Error(e)) => return Err(e),
+        Ok(()) if !is_current(file) => return Ok(()),
         Ok(()) => {}
     }
     OTHER_DIRS

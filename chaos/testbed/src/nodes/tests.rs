@@ -68,15 +68,6 @@ fn with_testbed(nodes: usize, body: impl FnOnce(&Testbed) + std::panic::UnwindSa
     let outcome = std::panic::catch_unwind(|| body(&testbed));
     testbed.down().unwrap();
     assert_eq!(host_resources(testbed.layout()), NO_RESOURCES);
-    // If the directory is left empty, another cluster must hold its lock, so releasing it now must
-    // not remove it.
-    let is_empty = std::fs::read_dir(mount_points::CACHE_DIR)
-        .is_ok_and(|mut entries| entries.next().is_none());
-    mount_points::release().unwrap();
-    assert!(
-        !is_empty || Path::new(mount_points::CACHE_DIR).exists(),
-        "an unused CNI cache directory was left behind"
-    );
     if let Err(panic) = outcome {
         std::panic::resume_unwind(panic);
     }
@@ -403,19 +394,56 @@ fn cleaning_up_without_nodes_needs_no_tools() {
     Testbed::clean(tempfile::tempdir().unwrap().path()).unwrap();
 }
 
-/// Makes private namespaces look like a host with systemd-resolved, and runs its arguments there.
-/// `$0` is a directory for the changes to `/etc`.
-const STUB_RESOLVER_HOST: &str = r#"
+/// Makes private namespaces look like a host with systemd-resolved and no other testbed, and runs
+/// its arguments there. `$0` is a directory for the changes to `/etc` and `/opt`.
+const PRIVATE_HOST: &str = r#"
 set -e
+exec 3< "$1"
+shift
 ip link set lo up
-mount -t tmpfs tmpfs /run
-mount -t tmpfs tmpfs "$0"
-mkdir -p "$0/upper" "$0/work" /run/systemd/resolve
-mount -t overlay -o "lowerdir=/etc,upperdir=$0/upper,workdir=$0/work" overlay /etc
+for dir in /run /var/lib "$0"; do mount -t tmpfs tmpfs "$dir"; done
+for dir in /etc /opt; do
+  mkdir -p "$0$dir/upper" "$0$dir/work"
+  mount -t overlay -o "lowerdir=$dir,upperdir=$0$dir/upper,workdir=$0$dir/work" overlay $dir
+done
+mkdir -p /run/systemd/resolve
 printf 'nameserver 127.0.0.53\nsearch test\n' > /run/systemd/resolve/stub-resolv.conf
 ln -sf ../run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
-exec "$@"
+exec /proc/self/fd/3 "$@"
 "#;
+
+fn run_on_private_host(test: &str) {
+    if let Err(missing) = preflight() {
+        return kontiki_skip::skip(missing);
+    }
+    // Keeps other tests from changing the lower layers of the overlays.
+    let lock = mount_points::acquire().unwrap();
+    let scratch = tempfile::tempdir().unwrap();
+    let scratch_path = scratch.path().to_str().unwrap();
+    let prefix = ["unshare", "-mn", "sh", "-c", PRIVATE_HOST, scratch_path];
+    assert_test_passes(&mut test_command(&prefix, test));
+    drop(lock);
+    mount_points::release().unwrap();
+}
+
+#[test]
+fn mount_points_are_removed_only_with_the_last_node() {
+    if std::env::var_os(IN_CHILD).is_none() {
+        return run_on_private_host("mount_points_are_removed_only_with_the_last_node");
+    }
+    let dirs = [mount_points::CACHE_DIR, mount_points::KUBELET_DIR];
+    let exist = || dirs.map(|dir| Path::new(dir).exists());
+    let earlier = mount_points::acquire().unwrap();
+    earlier.unlock().unwrap();
+    mount_points::release().unwrap();
+    with_testbed(1, |testbed| {
+        testbed.up().unwrap();
+        mount_points::release().unwrap();
+        mount_points::release_opened(&earlier).unwrap();
+        assert_eq!(exist(), [true; 2]);
+    });
+    assert_eq!(exist(), [false; 2]);
+}
 
 /// Returns a response that gives the name in an `A` query the address 192.0.2.7.
 fn mock_response(query: &[u8]) -> Vec<u8> {
@@ -459,21 +487,7 @@ fn start_mock_resolver(ip: &str) {
 #[test]
 fn nodes_resolve_names_through_a_loopback_resolver_of_the_host() {
     if std::env::var_os(IN_CHILD).is_none() {
-        if let Err(missing) = preflight() {
-            return kontiki_skip::skip(missing);
-        }
-        let scratch = tempfile::tempdir().unwrap();
-        let scratch_path = scratch.path().to_str().unwrap();
-        let prefix = [
-            "unshare",
-            "-mn",
-            "sh",
-            "-c",
-            STUB_RESOLVER_HOST,
-            scratch_path,
-        ];
-        let test = "nodes_resolve_names_through_a_loopback_resolver_of_the_host";
-        return assert_test_passes(&mut test_command(&prefix, test));
+        return run_on_private_host("nodes_resolve_names_through_a_loopback_resolver_of_the_host");
     }
     start_mock_resolver("127.0.0.53");
     with_testbed(1, |testbed| {
