@@ -127,10 +127,22 @@ pub(super) async fn staged_volumes(
     .await
 }
 
+/// Reads the record in a pod's directory for a volume.
+pub(super) fn read_record(volume_dir: &Path) -> io::Result<Option<VolumeRecord>> {
+    let file = volume_dir.join(RECORD_FILE);
+    checkpoint::read(&file).map_err(|error| {
+        io::Error::other(format!(
+            "cannot read the record of a CSI volume, so no volume is detached from this node \
+             ({error}): delete the pod, unmount its volume, then remove {}",
+            file.display()
+        ))
+    })
+}
+
 /// Returns the record of the volume mounted at `target`, or `None` if it is not a CSI volume.
 pub(super) async fn load_record(target: &Path) -> io::Result<Option<VolumeRecord>> {
     match volume_dir_of(target) {
-        Some(dir) => checkpoint::load(&dir.join(RECORD_FILE)).await,
+        Some(dir) => blocking::with_path(&dir, read_record).await,
         None => Ok(None),
     }
 }
@@ -141,7 +153,7 @@ pub(super) type ReadRecord = io::Result<(PathBuf, VolumeRecord)>;
 /// Returns the CSI volumes of one pod.
 pub(super) fn pod_records(pod_dir: &Path) -> io::Result<Vec<ReadRecord>> {
     let read = |dir: PathBuf| {
-        let record = checkpoint::read(&dir.join(RECORD_FILE)).transpose()?;
+        let record = read_record(&dir).transpose()?;
         Some(record.map(|record| (dir, record)))
     };
     let dirs = checkpoint::list(&pod_dir.join(CSI_VOLUMES_DIR))?;

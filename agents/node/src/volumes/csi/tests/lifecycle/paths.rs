@@ -105,6 +105,24 @@ async fn corrupt_record_blocks_no_other_pod_and_its_volume_stays_staged() {
 }
 
 #[tokio::test]
+async fn error_for_a_corrupt_record_names_a_remedy_that_works() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    let file = f
+        .root_dir
+        .join("pods/p/volumes/kubernetes.io~csi/pv/vol_data.json");
+    std::fs::write(&file, "{").unwrap();
+    let error = remove(&f.root_dir, "p").await.unwrap_err().to_string();
+    assert!(
+        error.contains(&format!("remove {}", file.display())),
+        "{error}"
+    );
+    std::fs::remove_file(file).unwrap();
+    remove(&f.root_dir, "p").await.unwrap();
+    f.run_until("released", || !f.is_in_use()).await;
+}
+
+#[tokio::test]
 async fn corrupt_staging_record_is_rewritten_from_that_of_a_pod() {
     let f = Fixture::new().await;
     f.prepare(&pod("p")).await.unwrap();
