@@ -557,6 +557,25 @@ fn detach_fails_if_the_node_has_begun_to_mount_since_it_was_cached() {
 }
 
 #[test]
+fn detach_is_announced_before_the_node_is_checked_and_withdrawn_for_a_new_pod() {
+    let is_announced = |c: &Cluster| {
+        let attachment = c.get(Kind::VolumeAttachment, &attachments(c)[0]).unwrap();
+        attachment["metadata"]["annotations"][attach_detach::DETACH_REQUESTED_ANNOTATION]
+            .is_string()
+    };
+    let mut c = Cluster::new(1);
+    use_csi_volume(&mut c, "v");
+    let pod = c.get(Kind::Pod, "v").unwrap().clone();
+    c.remove_object(Kind::Pod, &ObjectKey::new("d", "v"));
+    let key = ObjectKey::new("", "d.example.com^v");
+    let plan = c.run_controller(&attach_detach::CONTROLLER, &key);
+    assert!(c.execute(&plan.actions[0]));
+    assert!(is_announced(&c));
+    apply(&mut c, pod);
+    assert!(!is_announced(&c));
+}
+
+#[test]
 fn volume_leaves_volumes_attached_before_it_is_detached() {
     let is_listed =
         |c: &Cluster| c.get(Kind::Node, "n0").unwrap()["status"]["volumesAttached"].is_array();

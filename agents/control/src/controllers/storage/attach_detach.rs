@@ -66,8 +66,9 @@ pub const UPSTREAM_NAMES_ANNOTATION: &str = "csi.kontiki.dev/upstream-attachment
 /// VolumeAttachment annotation: every pod that uses the volume has a failover lease. The node stops
 /// such pods when it is partitioned, so their objects outlive their containers.
 const FENCED_ANNOTATION: &str = "csi.kontiki.dev/fenced";
-/// VolumeAttachment annotation: the start of [`FORCE_DETACH_TIMEOUT_MS`], in RFC 3339 format.
-const DETACH_REQUESTED_ANNOTATION: &str = "csi.kontiki.dev/detach-requested-at";
+/// VolumeAttachment annotation: when the detach was requested, in RFC 3339 format. The node agent
+/// begins no mount while it is set, and [`FORCE_DETACH_TIMEOUT_MS`] counts from it.
+pub const DETACH_REQUESTED_ANNOTATION: &str = "csi.kontiki.dev/detach-requested-at";
 
 /// Returns the name of a volume in a node's `status.volumesInUse`.
 pub fn unique_volume_name(driver: &str, handle: &str) -> String {
@@ -580,6 +581,11 @@ fn detach(input: &Input<'_>, pv_name: &str, attachment: &VolumeAttachment, plan:
     if !is_in_use(node, source) {
         // A kubelet may begin to mount a volume for as long as it is listed.
         if !is_listed(node, source) {
+            // An agent writes the Node and then reads the attachment. With the opposite order here,
+            // at least one side sees the other's write.
+            if meta::annotation(&attachment.metadata, DETACH_REQUESTED_ANNOTATION).is_none() {
+                request_detach(attachment, input.now, plan);
+            }
             plan.push(verify_unchanged(node));
             plan.push(delete_attachment(attachment));
         }
@@ -612,17 +618,21 @@ fn detach_after_timeout(attachment: &VolumeAttachment, now: WallMs, plan: &mut P
         .map(Timestamp::as_millisecond)
         .filter(|time| *time <= now.0);
     let Some(requested_ms) = requested_ms else {
-        let time = meta::rfc3339(now);
-        return annotate(
-            attachment,
-            &[(DETACH_REQUESTED_ANNOTATION, Some(&time))],
-            plan,
-        );
+        return request_detach(attachment, now, plan);
     };
     match u64::try_from(requested_ms + FORCE_DETACH_TIMEOUT_MS - now.0) {
         Ok(remaining_ms @ 1..) => plan.requeue_after(Duration::from_millis(remaining_ms)),
         _ => plan.push(delete_attachment(attachment)),
     }
+}
+
+fn request_detach(attachment: &VolumeAttachment, now: WallMs, plan: &mut Plan) {
+    let time = meta::rfc3339(now);
+    annotate(
+        attachment,
+        &[(DETACH_REQUESTED_ANNOTATION, Some(&time))],
+        plan,
+    );
 }
 
 /// Writes the annotations that differ. `None` removes an annotation.

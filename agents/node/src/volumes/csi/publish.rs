@@ -39,6 +39,7 @@ use kontiki_client::csi::build_volume_capability;
 use kontiki_client::csi::read_secret_data;
 use kontiki_client::csi::with_rpc_timeout;
 use kontiki_control::Kind;
+use kontiki_control::controllers::storage::attach_detach::DETACH_REQUESTED_ANNOTATION;
 use kontiki_control::controllers::storage::attach_detach::attachment_name;
 use kontiki_control::controllers::storage::attach_detach::kubelet_attachment_name;
 use kontiki_control::controllers::storage::pv_helpers;
@@ -295,7 +296,7 @@ pub(in crate::volumes) async fn publish(
         .join(meta::name(&volume.metadata));
     let record_file = volume_dir.join(RECORD_FILE);
     let guard = in_use::lock_volume(&source.volume_handle).await;
-    let previous: Option<VolumeRecord> = checkpoint::load(&record_file).await?;
+    let previous = blocking::with_path(&volume_dir, in_use::read_record).await?;
     let mut record = params
         .new_record(previous.as_ref(), &capabilities, root_dir)
         .await?;
@@ -481,9 +482,12 @@ async fn publish_context(
 ) -> anyhow::Result<HashMap<String, String>> {
     let node_name = meta::node_name(params.pod);
     let volume_attachment = get_attachment(params.source, node_name, objects.client()).await?;
+    let metadata = &volume_attachment.metadata;
+    let is_detaching = meta::is_deleting(metadata)
+        || meta::annotation(metadata, DETACH_REQUESTED_ANNOTATION).is_some();
     let status = volume_attachment
         .status
-        .filter(|_| !meta::is_deleting(&volume_attachment.metadata))
+        .filter(|_| !is_detaching)
         .unwrap_or_default();
     limits::check_attachment(&status, params.pod, driver_spec, objects.now())?;
     match status.attach_error.and_then(|e| e.message) {

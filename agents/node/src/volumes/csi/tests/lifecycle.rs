@@ -326,6 +326,18 @@ async fn attachment_is_found_under_upstreams_name() {
 }
 
 #[tokio::test]
+async fn volume_is_not_mounted_while_its_detach_is_requested() {
+    let f = Fixture::new().await;
+    let (key, _) = objects().pop().unwrap();
+    f.edit(&key, |attachment| {
+        attachment["metadata"]["annotations"] =
+            json!({"csi.kontiki.dev/detach-requested-at": "2026-01-01T00:00:00Z"});
+    });
+    f.prepare(&pod("p")).await.unwrap_err();
+    assert_eq!(f.calls("stage"), 0);
+}
+
+#[tokio::test]
 async fn fs_group_applies_if_any_access_mode_is_read_write_once() {
     let f = Fixture::new().await;
     f.driver.2.lock().unwrap().lacks_mount_group = true;
