@@ -98,6 +98,14 @@ pub(super) async fn registered_drivers(root_dir: &RootDir) -> Vec<String> {
         .collect()
 }
 
+/// Returns whether a driver is known not to be published. Does not wait for an API write.
+pub(super) fn is_withdrawn(name: &str, root_dir: &RootDir) -> bool {
+    REGISTERED.try_lock().is_ok_and(|registered| {
+        let drivers = registered.get(&**root_dir);
+        drivers.is_none_or(|drivers| !drivers.contains_key(name))
+    })
+}
+
 /// Asks a driver for its volume limit, and publishes a new one if the driver is still registered.
 pub(super) async fn update_limit(
     name: &str,

@@ -93,6 +93,13 @@ pub(super) struct Plugin {
     csi_driver: Option<Driver>,
 }
 
+impl Plugin {
+    /// The withdrawal of a CSI driver can undo the concurrent registration of its successor.
+    fn is_withdrawn(&self, root_dir: &RootDir) -> bool {
+        self.csi_driver.is_some() && node_info::is_withdrawn(&self.name, root_dir)
+    }
+}
+
 type RegisteredSockets = BTreeMap<(PathBuf, SocketId), Plugin>;
 
 /// The back-off of a socket whose registration has failed. The first retry has no delay, because
@@ -138,10 +145,7 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
                 let deregister = async {
                     let is_present = |path: &Path| present.contains_key(path);
                     devices::retain_plugins(registration.devices, is_present).await;
-                    if deregister_missing(registration, &mut registered, &present).await {
-                        // That may have undone the attempt of a successor, so repeat all attempts.
-                        pending.clear();
-                    }
+                    deregister_missing(registration, &mut registered, &present).await;
                 };
                 // The attempts must keep running: one may hold a lock that deregistration needs.
                 let running = attempts.by_ref().chain(stream::pending());
@@ -150,7 +154,10 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
                 for (path, socket_id) in present {
                     let key = (path.clone(), socket_id);
                     let is_due = retries.get(&key).is_none_or(|r| r.is_due(env.now_mono()));
-                    if !registered.contains_key(&key) && is_due && pending.insert(key) {
+                    let is_needed = registered
+                        .get(&key)
+                        .is_none_or(|plugin| plugin.is_withdrawn(registration.root_dir));
+                    if is_needed && is_due && pending.insert(key) {
                         attempts.push(async move {
                             (register(registration, &path).await, path, socket_id)
                         });
@@ -193,13 +200,12 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
     }
 }
 
-/// Deregisters the sockets that are gone, or whose replacement has registered. Returns whether one
-/// of them was that of a CSI driver.
+/// Deregisters the sockets that are gone, or whose replacement has registered.
 async fn deregister_missing(
     registration: RegistrationContext<'_>,
     registered: &mut RegisteredSockets,
     present: &BTreeMap<PathBuf, SocketId>,
-) -> bool {
+) {
     let is_missing = |(path, id): &(PathBuf, SocketId)| {
         present
             .get(path)
@@ -211,21 +217,16 @@ async fn deregister_missing(
         .cloned()
         .collect();
     let missing = Vec::from_iter(keys.iter().filter_map(|key| registered.remove_entry(key)));
-    let mut has_withdrawn = false;
     for (key, plugin) in missing.into_iter().filter(|(_, p)| p.csi_driver.is_some()) {
-        match withdraw_instance(registration, &plugin.name, registered).await {
-            Ok(()) => has_withdrawn = true,
-            Err(error) => {
-                tracing::info!(
-                    driver = plugin.name,
-                    %error,
-                    "cannot remove a deregistered driver from the CSINode object; retrying"
-                );
-                registered.insert(key, plugin);
-            }
+        if let Err(error) = withdraw_instance(registration, &plugin.name, registered).await {
+            tracing::info!(
+                driver = plugin.name,
+                %error,
+                "cannot remove a deregistered driver from the CSINode object; retrying"
+            );
+            registered.insert(key, plugin);
         }
     }
-    has_withdrawn
 }
 
 /// Sends a CSI driver's calls to its newest remaining instance. A driver that has none is removed

@@ -54,6 +54,19 @@ async fn driver_is_withdrawn_when_another_takes_its_socket() {
 }
 
 #[tokio::test]
+async fn driver_registers_again_if_the_withdrawal_of_its_predecessor_comes_late() {
+    let f = Fixture::new().await;
+    f.with_watcher(async {
+        f.start_driver("new", "a.io").await;
+        node_info::uninstall("a.io", "n1", &f.root_dir, &f.client)
+            .await
+            .unwrap();
+        wait_until(async || f.lists_driver("a.io")).await;
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn calls_return_to_the_remaining_instance_of_a_driver() {
     let f = Fixture::new().await;
     f.with_watcher(async {
