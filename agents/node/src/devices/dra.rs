@@ -67,6 +67,7 @@ struct PreparedDevice {
     pool: String,
     #[serde(default)]
     device: String,
+    share_id: Option<String>,
 }
 
 impl PreparedDevice {
@@ -267,6 +268,7 @@ async fn prepare_claim(
         names: device.cdi_device_ids,
         pool: device.pool_name,
         device: device.device_name,
+        share_id: device.share_id,
     });
     Ok(devices.collect())
 }
@@ -312,6 +314,7 @@ pub(crate) async fn claimed_devices(
                     driver_name: driver.clone(),
                     pool_name: device.pool,
                     device_name: device.device,
+                    share_id: device.share_id,
                 }
             }));
         }

@@ -196,7 +196,9 @@ mod tests {
         let allocation = json!([
             {"container": "c", "resource": "a.io/gpu", "ids": ["1", "2"], "sandbox": "", "needs": []},
         ]);
-        let device = json!({"requests": [], "names": ["a.io/nic=0"], "pool": "p", "device": "0"});
+        let device = json!({
+            "requests": [], "names": ["a.io/nic=0"], "pool": "p", "device": "0", "share_id": "s",
+        });
         let claims = json!([
             {"wish": "nic", "namespace": "d", "name": "n", "uid": "", "drivers": {"a.io": [device]}},
         ]);
@@ -228,6 +230,7 @@ mod tests {
             ],
             ["a.io", "p", "a.io/nic=0"]
         );
+        assert_eq!(claimed.share_id(), "s");
         assert!(plain.devices.is_empty() && plain.dynamic_resources.is_empty());
         let request = |name: &str| wire::GetPodResourcesRequest {
             pod_name: name.into(),
