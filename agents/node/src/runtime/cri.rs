@@ -632,6 +632,25 @@ impl PodRuntime for CriRuntime {
         })
     }
 
+    fn update_sandbox_resources(
+        &self,
+        update: wire::UpdatePodSandboxResourcesRequest,
+    ) -> RuntimeFuture<'_, ()> {
+        Box::pin(async move {
+            let request = with_timeout(update, WRITE_TIMEOUT);
+            match self
+                .runtime_client()
+                .update_pod_sandbox_resources(request)
+                .await
+            {
+                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(()),
+                // containerd 2.2 says so only in the message.
+                Err(status) if status.message().contains("not implemented") => Ok(()),
+                result => result.map(drop).map_err(map_status),
+            }
+        })
+    }
+
     fn remove_container<'a>(&'a self, id: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             let request = with_timeout(

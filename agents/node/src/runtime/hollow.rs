@@ -150,6 +150,17 @@ pub struct HollowRuntime {
 }
 
 impl HollowRuntime {
+    #[cfg(test)]
+    pub(crate) fn sandbox_memory_limits(&self) -> Vec<i64> {
+        let state = self.lock_if_up().unwrap();
+        state
+            .sandboxes
+            .values()
+            .filter_map(|sandbox| sandbox.config.linux.as_ref()?.resources.as_ref())
+            .map(|resources| resources.memory_limit_in_bytes)
+            .collect()
+    }
+
     /// Adds an image without a pull.
     #[cfg(test)]
     pub(crate) fn import_image(&self, name: &str) {
@@ -874,6 +885,18 @@ impl PodRuntime for HollowRuntime {
                 .linux
                 .get_or_insert_default()
                 .resources = Some(resources);
+            Ok(())
+        })
+    }
+
+    fn update_sandbox_resources(
+        &self,
+        update: wire::UpdatePodSandboxResourcesRequest,
+    ) -> RuntimeFuture<'_, ()> {
+        self.respond_now(move |state, _| {
+            if let Some(sandbox) = state.sandboxes.get_mut(&update.pod_sandbox_id) {
+                sandbox.config.linux.get_or_insert_default().resources = update.resources;
+            }
             Ok(())
         })
     }

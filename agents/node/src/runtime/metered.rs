@@ -37,6 +37,7 @@ const OPERATIONS: &[(&str, &str)] = &[
     ("StopContainer", "stop_container"),
     ("StopPodSandbox", "stop_podsandbox"),
     ("UpdateContainerResources", "update_container"),
+    ("UpdatePodSandboxResources", "update_podsandbox_resources"),
     ("UpdateRuntimeConfig", "update_runtime_config"),
     ("Version", "version"),
 ];

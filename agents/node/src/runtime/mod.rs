@@ -295,6 +295,12 @@ pub trait PodRuntime: Send + Sync + 'static {
         resources: wire::LinuxContainerResources,
     ) -> RuntimeFuture<'a, ()>;
 
+    /// Reports the totals of a resized pod. Succeeds if the runtime has no use for them.
+    fn update_sandbox_resources(
+        &self,
+        update: wire::UpdatePodSandboxResourcesRequest,
+    ) -> RuntimeFuture<'_, ()>;
+
     /// Removes a container. Idempotent.
     fn remove_container<'a>(&'a self, id: &'a str) -> RuntimeFuture<'a, ()>;
 

@@ -135,7 +135,7 @@ fn kernel_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, ContainerC
 }
 
 /// Returns the pod's totals without its overhead. A runtime such as Kata sizes its VM by them.
-fn sandbox_resources(pod: &Pod) -> wire::LinuxContainerResources {
+pub(crate) fn sandbox_resources(pod: &Pod) -> wire::LinuxContainerResources {
     let mut pod = pod.clone();
     pod.spec.get_or_insert_default().overhead = None;
     let totals = resources::pod_resources(&pod);
@@ -146,6 +146,19 @@ fn sandbox_resources(pod: &Pod) -> wire::LinuxContainerResources {
         memory_limit_in_bytes: resources::limit_of(Some(&totals), "memory"),
         ..Default::default()
     }
+}
+
+pub(crate) fn sandbox_overhead(pod: &Pod) -> Option<wire::LinuxContainerResources> {
+    let overhead = pod.spec.as_ref()?.overhead.as_ref()?;
+    let amount = |name: &str| overhead.get(name).map_or("", |q| q.0.as_str());
+    let cpu = quantity::parse_milli(amount("cpu")).unwrap_or(0);
+    Some(wire::LinuxContainerResources {
+        cpu_period: resources::CPU_PERIOD_US,
+        cpu_quota: resources::cpu_quota(cpu),
+        cpu_shares: resources::cpu_shares(cpu),
+        memory_limit_in_bytes: quantity::parse_units(amount("memory")).unwrap_or(0),
+        ..Default::default()
+    })
 }
 
 /// Builds the CRI sandbox configuration of a pod.
@@ -182,17 +195,6 @@ pub fn build_sandbox_config(
             .userns_base
             .map(|userns_base| (label::USERNS_BASE.to_owned(), userns_base.to_string())),
     );
-    let overhead = spec.overhead.as_ref().map(|overhead| {
-        let amount = |name: &str| overhead.get(name).map_or("", |q| q.0.as_str());
-        let cpu = quantity::parse_milli(amount("cpu")).unwrap_or(0);
-        wire::LinuxContainerResources {
-            cpu_period: resources::CPU_PERIOD_US,
-            cpu_quota: resources::cpu_quota(cpu),
-            cpu_shares: resources::cpu_shares(cpu),
-            memory_limit_in_bytes: quantity::parse_units(amount("memory")).unwrap_or(0),
-            ..Default::default()
-        }
-    });
     Ok(wire::PodSandboxConfig {
         metadata: Some(wire::PodSandboxMetadata {
             name: string_or_empty(meta.name.as_ref()),
@@ -229,7 +231,7 @@ pub fn build_sandbox_config(
                 pod,
                 settings.userns_base,
             )),
-            overhead,
+            overhead: sandbox_overhead(pod),
             resources: Some(sandbox_resources(pod)),
         }),
     })

@@ -8,7 +8,7 @@ use super::error::{StepError, step_error};
 use super::work::PodWork;
 use crate::cgroups;
 use crate::context::NodeContext;
-use crate::pod::container_config::linux_resources;
+use crate::pod::container_config::{linux_resources, sandbox_overhead, sandbox_resources};
 use crate::pod::lifecycle::resize::ResizePlan;
 use crate::pod_spec::find_container;
 use crate::pod_spec::resources::{PodLimits, effective_limit};
@@ -25,7 +25,28 @@ impl NodeContext {
                 &format!("Pod resize error: {error:#}"),
             );
             step_error("ResizeError", error)
-        })
+        })?;
+        if let Err(error) = self.report_totals(&work.pod).await {
+            let pod = work.pod.metadata.name.as_deref();
+            tracing::warn!(pod, %error, "cannot report the totals of a resized pod to the runtime");
+        }
+        Ok(())
+    }
+
+    /// The runtime passes the totals on to its NRI plugins. The resize does not depend on that.
+    async fn report_totals(&self, pod: &Pod) -> anyhow::Result<()> {
+        let uid = pod.metadata.uid.as_deref();
+        let mut sandboxes = self.runtime.list_sandboxes(uid).await?;
+        sandboxes.retain(|sandbox| sandbox.state() == wire::PodSandboxState::SandboxReady);
+        for sandbox in sandboxes {
+            let update = wire::UpdatePodSandboxResourcesRequest {
+                pod_sandbox_id: sandbox.id,
+                overhead: sandbox_overhead(pod),
+                resources: Some(sandbox_resources(pod)),
+            };
+            self.runtime.update_sandbox_resources(update).await?;
+        }
+        Ok(())
     }
 
     async fn apply_resize(&self, pod: &Pod, plan: &ResizePlan) -> anyhow::Result<()> {

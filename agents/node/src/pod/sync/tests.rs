@@ -978,6 +978,11 @@ async fn pod_level_memory_limit_is_resized_but_not_below_the_usage() {
         })
         .await;
     assert_eq!(in_effect(), 32 << 20);
+    fixture
+        .wait_until("the runtime has the new total", |_| {
+            fixture.runtime.sandbox_memory_limits() == [32 << 20]
+        })
+        .await;
     resize("8Mi");
     fixture
         .wait_until("the resize is refused", |s| {
