@@ -24,7 +24,13 @@ const ALWAYS_ON: &str = "AlwaysAdmit CertificateApproval CertificateSigning \
     PodGroupWorkloadExists";
 const OPTIONAL: &str = "AlwaysPullImages, DenyServiceExternalIPs, EventRateLimit, \
     ExtendedResourceToleration, LimitPodHardAntiAffinityTopology, \
-    OwnerReferencesPermissionEnforcement and PodNodeSelector";
+    OwnerReferencesPermissionEnforcement, PodNodeSelector";
+const UNSUPPORTED: [&str; 4] = [
+    "AlwaysDeny",
+    "ImagePolicyWebhook",
+    "NamespaceAutoProvision",
+    "PodTolerationRestriction",
+];
 const POD_SECURITY_VERSIONS: [&str; 3] = [
     "pod-security.admission.config.k8s.io/v1",
     "pod-security.admission.config.k8s.io/v1beta1",
@@ -41,6 +47,15 @@ pub struct AdmissionSettings {
 }
 
 impl AdmissionSettings {
+    /// Returns whether kube-apiserver has a plugin with this name.
+    pub fn is_known(plugin: &str) -> bool {
+        let mut others = OPTIONAL
+            .split(", ")
+            .chain(UNSUPPORTED)
+            .chain(["PodSecurity"]);
+        is_always_on(plugin) || others.any(|known| known == plugin)
+    }
+
     /// Returns whether a server with these settings runs the plugin.
     pub fn runs(&self, plugin: &str) -> bool {
         let is_default =

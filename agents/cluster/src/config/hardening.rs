@@ -62,9 +62,17 @@ impl HardeningArgs {
                 .is_none_or(|timeout| timeout == kontiki_apiserver::REQUEST_TIMEOUT),
             "--request-timeout cannot be changed from 1m: remove it"
         );
-        for plugin in &self.disable_admission_plugins {
+        for plugin in self
+            .disable_admission_plugins
+            .iter()
+            .map(|name| name.trim())
+        {
             ensure!(
-                !admission.runs(plugin.trim()),
+                plugin.is_empty() || AdmissionSettings::is_known(plugin),
+                "unknown plugin {plugin:?} in --disable-admission-plugins"
+            );
+            ensure!(
+                !admission.runs(plugin),
                 "cannot disable {plugin}: it is a default plugin, or in --enable-admission-plugins"
             );
         }
@@ -117,6 +125,11 @@ mod tests {
             ("service-account-lookup", "true", "false"),
             ("request-timeout", "60s", "300s"),
             ("disable-admission-plugins", "AlwaysAdmit", "ServiceAccount"),
+            (
+                "disable-admission-plugins",
+                "AlwaysDeny,PodNodeSelector",
+                "ServiceAcount",
+            ),
         ] {
             let check =
                 |value| parse(&format!("--{flag}={value}")).check(&AdmissionSettings::default());
