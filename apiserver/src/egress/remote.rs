@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kontiki_base::limits;
 use kontiki_proto::client::ClientTls;
-use kontiki_proto::dial::DialOptions;
+use kontiki_proto::dial::{DialOptions, Proxy};
 use reqwest::Method;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -37,13 +37,16 @@ pub struct RemoteSettings {
     pub dial: DialOptions,
     /// A bearer token.
     pub token: Option<String>,
-    /// If this is set, the client follows the rotation of its token, certificate and CA.
+    /// If this is set, the client follows changes of the other settings.
     pub reload: Option<RemoteSettingsLoader>,
 }
 
 impl RemoteSettings {
-    fn has_credentials_of(&self, other: &Self) -> bool {
-        self.token == other.token
+    fn connects_like(&self, other: &Self) -> bool {
+        self.url == other.url
+            && self.dial.server_name == other.dial.server_name
+            && self.dial.proxy.as_ref().map(Proxy::url) == other.dial.proxy.as_ref().map(Proxy::url)
+            && self.token == other.token
             && self.tls.identity == other.tls.identity
             && self.tls.ca_pem == other.tls.ca_pem
     }
@@ -114,26 +117,26 @@ impl Transport {
 }
 
 /// Runs until the client is dropped.
-async fn follow_credentials(load: RemoteSettingsLoader, transport: watch::Sender<Transport>) {
+async fn follow_settings(load: RemoteSettingsLoader, transport: watch::Sender<Transport>) {
     let mut was_failing = false;
     while tokio::time::timeout(RELOAD_INTERVAL, transport.closed())
         .await
         .is_err()
     {
-        let reloaded = reload_credentials(load.clone(), &transport).await;
+        let reloaded = reload_settings(load.clone(), &transport).await;
         if !was_failing && let Err(error) = &reloaded {
-            tracing::warn!(%error, "cannot reload the credentials of a webhook; keeping the previous ones");
+            tracing::warn!(%error, "cannot reload the settings of a webhook; keeping the previous ones");
         }
         was_failing = reloaded.is_err();
     }
 }
 
-async fn reload_credentials(
+async fn reload_settings(
     load: RemoteSettingsLoader,
     transport: &watch::Sender<Transport>,
 ) -> Result<(), axum::BoxError> {
     let settings = tokio::task::spawn_blocking(move || load()).await??;
-    if !settings.has_credentials_of(&transport.borrow().settings) {
+    if !settings.connects_like(&transport.borrow().settings) {
         transport.send_replace(Transport::open(settings).await?);
     }
     Ok(())
@@ -150,7 +153,7 @@ impl RemoteClient {
         let reload = settings.reload.take();
         let (sender, transport) = watch::channel(Transport::open(settings).await?);
         if let Some(load) = reload {
-            tokio::spawn(follow_credentials(load, sender));
+            tokio::spawn(follow_settings(load, sender));
         }
         Ok(Self {
             transport,
@@ -209,5 +212,29 @@ impl RemoteClient {
             }
         }
         Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn reload_applies_a_new_url_with_the_same_credentials() {
+        let settings = |url: &str| RemoteSettings {
+            url: url.to_owned(),
+            tls: ClientTls {
+                ca_pem: Vec::new(),
+                identity: None,
+            },
+            dial: DialOptions::default(),
+            token: None,
+            reload: None,
+        };
+        let transport = Transport::open(settings("http://127.0.0.1/old")).await;
+        let transport = watch::Sender::new(transport.unwrap());
+        let load = Arc::new(move || Ok(settings("http://127.0.0.1/new")));
+        reload_settings(load, &transport).await.unwrap();
+        assert_eq!(transport.borrow().url.path(), "/new");
     }
 }

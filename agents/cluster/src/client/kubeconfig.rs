@@ -201,6 +201,18 @@ impl Kubeconfig {
         })
     }
 
+    /// Returns the user that the current context names, if there is no such entry.
+    pub(crate) fn missing_user(&self) -> Option<&str> {
+        let current = self.current_context()?;
+        let context = self
+            .entries("context")
+            .find(|entry| entry.name == current)?;
+        let name = context.str_field("user")?;
+        self.entries("user")
+            .all(|user| user.name != name)
+            .then_some(name)
+    }
+
     fn current_context(&self) -> Option<&str> {
         self.0.iter().find_map(|(_, file)| {
             file["current-context"]
@@ -382,18 +394,20 @@ users:
 
     #[test]
     fn webhook_may_lack_its_user_but_not_half_of_it() {
-        let webhook = |users: Value| {
+        let config = |users: Value| {
             let file = json!({
                 "current-context": "a",
                 "contexts": [{"name": "a", "context": {"user": "u"}}],
                 "clusters": [{"cluster": {"server": "https://hook"}}],
                 "users": users,
             });
-            Kubeconfig(vec![(PathBuf::new(), file)]).webhook()
+            Kubeconfig(vec![(PathBuf::new(), file)])
         };
-        assert_eq!(webhook(json!([])).unwrap().token, None);
+        assert_eq!(config(json!([])).webhook().unwrap().token, None);
+        assert_eq!(config(json!([])).missing_user(), Some("u"));
+        assert_eq!(config(json!([{"name": "u"}])).missing_user(), None);
         let without_key = json!([{"name": "u", "user": {"client-certificate-data": "Q0E="}}]);
-        let error = webhook(without_key).map(drop).unwrap_err();
+        let error = config(without_key).webhook().map(drop).unwrap_err();
         assert!(error.to_string().contains("no client-key"), "{error}");
     }
 

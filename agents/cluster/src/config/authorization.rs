@@ -77,11 +77,22 @@ pub(super) struct AuthorizationArgs {
 }
 
 pub(super) fn load_webhook_config(kubeconfig: &Path) -> Result<RemoteSettings> {
-    let settings = Kubeconfig::read(&[kubeconfig.to_owned()])?
+    let files = [kubeconfig.to_owned()];
+    let config = Kubeconfig::read(&files)?;
+    if let Some(user) = config.missing_user() {
+        tracing::warn!(
+            kubeconfig = %kubeconfig.display(),
+            user,
+            "a webhook is called without credentials: add its user to the kubeconfig"
+        );
+    }
+    let settings = config
         .webhook()
         .with_context(|| format!("{} is not a valid webhook kubeconfig", kubeconfig.display()))?;
-    let path = kubeconfig.to_owned();
-    let reload = move || load_webhook_config(&path).map_err(|e| format!("{e:#}").into());
+    let reload = move || {
+        let settings = Kubeconfig::read(&files).and_then(|config| config.webhook());
+        settings.map_err(|e| format!("{}: {e:#}", files[0].display()).into())
+    };
     Ok(RemoteSettings {
         reload: Some(Arc::new(reload)),
         ..settings
