@@ -9,7 +9,7 @@
 //!   `token`, `trust_bundle` and `pod_certificate`. `atomic_writer` writes them.
 //! - `pvc` resolves PVCs, `link` records where each such volume is, and `pv_mount` exposes `local`
 //!   PVs and block devices to backup tools. `local_mount` mounts `local` PVs that are devices,
-//!   after `fsck`.
+//!   after `fsck`. `exclusive` enforces `ReadWriteOncePod`.
 //! - `local` and `reclaim` provision and delete the volumes of the built-in local provisioner,
 //!   and `trash` keeps deleted ones for a while.
 //! - `csi` handles the volumes of CSI drivers that run on this node.
@@ -24,6 +24,7 @@ mod background;
 mod context;
 mod csi;
 mod empty_dir;
+mod exclusive;
 mod fs_group;
 mod fsck;
 mod host_path;

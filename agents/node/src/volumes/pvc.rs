@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::link::{self, LinkInfo};
 use super::local_mount::LocalMount;
-use super::{csi, fs_group, host_path, local, pv_mount, tmpfs};
+use super::{csi, exclusive, fs_group, host_path, local, pv_mount, tmpfs};
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
 use crate::host::paths::RootDir;
@@ -83,6 +83,7 @@ pub(super) async fn prepare(
     }
     let mut pv = resolve_pv(pod, volume, objects).await?;
     check_volume_mode(pod, &volume.name, &pv)?;
+    exclusive::reserve(&pv, pod, root_dir).await?;
     if volume.csi.is_some() && root_dir.has_kubelet_layout() {
         // The PV's name becomes the directory's, and the kubelet uses the volume's name for it.
         pv.metadata.name = Some(volume.name.clone());

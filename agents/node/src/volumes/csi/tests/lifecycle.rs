@@ -338,6 +338,23 @@ async fn volume_is_not_mounted_while_its_detach_is_requested() {
 }
 
 #[tokio::test]
+async fn read_write_once_pod_volume_is_mounted_for_one_pod_at_a_time() {
+    let f = Fixture::new().await;
+    f.edit(PV, |pv| {
+        pv["metadata"]["uid"] = json!("vu");
+        pv["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
+    });
+    f.prepare(&pod("p")).await.unwrap();
+    let error = f.prepare(&pod("q")).await.unwrap_err().to_string();
+    assert!(error.contains("already in use by another pod"), "{error}");
+    assert_eq!(f.calls("publish"), 1);
+    // The driver mounts nothing, so this is the set-up after a reboot.
+    f.prepare(&pod("p")).await.unwrap();
+    crate::volumes::release(&f.root_dir, "p").await.unwrap();
+    f.prepare(&pod("q")).await.unwrap();
+}
+
+#[tokio::test]
 async fn fs_group_applies_if_any_access_mode_is_read_write_once() {
     let f = Fixture::new().await;
     f.driver.2.lock().unwrap().lacks_mount_group = true;
