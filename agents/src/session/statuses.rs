@@ -105,12 +105,11 @@ pub(super) async fn write_batch(
     }
     // An earlier agent can retry only by reconnecting, and would be disconnected again and again.
     if batch.retries {
-        let denied = statuses.iter().filter(|s| denied.contains_key(&s.uid));
-        failed.extend(
-            denied
-                .filter(|s| pod_exists(caches, s))
-                .map(|s| s.uid.clone()),
-        );
+        for status in statuses {
+            if denied.contains_key(&status.uid) && pod_exists(caches, client, status).await? {
+                failed.insert(status.uid.clone());
+            }
+        }
     }
     Ok(failed.into_iter().collect())
 }
@@ -155,11 +154,26 @@ impl Failures {
     }
 }
 
-fn pod_exists(caches: &Caches, status: &PodStatus) -> bool {
+/// A session lists its pods from the API server, so an agent can know a pod before the cache does.
+async fn pod_exists(
+    caches: &Caches,
+    client: &Client,
+    status: &PodStatus,
+) -> Result<bool, ApiError> {
     let key = ObjectKey::new(status.namespace.clone(), status.name.clone());
-    let state = caches.state();
-    let pod = state.pods.packed(&key);
-    pod.is_some_and(|pod| meta::uid(&pod.metadata).0 == status.uid)
+    let cached_uid = caches
+        .state()
+        .pods
+        .packed(&key)
+        .map(|pod| meta::uid(&pod.metadata));
+    if cached_uid.is_some_and(|uid| uid.0 == status.uid) {
+        return Ok(true);
+    }
+    match client.get(Kind::Pod, &key).await {
+        // A node may read only its own pods.
+        Err(e) if matches!(e.code, Code::NotFound | Code::Forbidden) => Ok(false),
+        pod => Ok(pod?.parse::<Value>()?["metadata"]["uid"] == status.uid),
+    }
 }
 
 /// Returns whether a status identifies one pod. The API reads an empty UID as "no precondition",

@@ -275,12 +275,16 @@ async fn pod_is_not_deleted_while_a_policy_denies_its_last_status() {
 async fn assert_last_status_is_retried_after(error: kontiki_base::Code) {
     let fake = FakeApiServer::new();
     let server = start_server(&fake.serve().await, &[], None).await;
-    let _agent = start_agent(server.url.clone(), "n1");
-    eventually("the node is registered", || {
-        !fake.list(Kind::Node).is_empty()
+    let _other_agent = start_agent(server.url.clone(), "n0");
+    eventually("the cache is filled", || {
+        server.caches.state().node("n0").is_some()
     })
     .await;
-    fake.with_state(|state| state.injected_errors.push(("patch", error)));
+    fake.with_state(|state| {
+        // The cache never sees the pod.
+        state.lag = Duration::from_secs(3600);
+        state.injected_errors.push(("patch", error));
+    });
 
     fake.create(json!({
         "apiVersion": "v1",
@@ -288,6 +292,7 @@ async fn assert_last_status_is_retried_after(error: kontiki_base::Code) {
         "metadata": { "name": "p", "namespace": "d", "deletionTimestamp": "2024-01-01T00:00:00Z" },
         "spec": { "nodeName": "n1", "containers": [{ "name": "c" }] },
     }));
+    let _agent = start_agent(server.url.clone(), "n1");
 
     eventually("the pod is deleted", || fake.list(Kind::Pod).is_empty()).await;
     let mut writes = fake.with_state(|state| state.writes.clone());
