@@ -457,7 +457,10 @@ async fn readiness_follows_the_probe() {
             s.state().events.iter().any(|e| e.starts_with("Unhealthy"))
         })
         .await;
-    assert!(!ready(&fixture.server, "bad") && phase(&fixture.server, "bad") == "Running");
+    fixture
+        .wait_until("the unhealthy pod runs", |s| phase(s, "bad") == "Running")
+        .await;
+    assert!(!ready(&fixture.server, "bad"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
