@@ -51,11 +51,13 @@ pub(crate) fn audit_settings(
     }
 }
 
+/// Returns the complete lines of the log. Its writer thread can be in the middle of the last one.
 pub(crate) fn read_events(dir: &Path) -> Vec<Value> {
-    std::fs::read_to_string(dir.join("audit.log"))
+    std::fs::read(dir.join("audit.log"))
         .unwrap()
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
+        .split_inclusive(|byte| *byte == b'\n')
+        .filter(|line| line.ends_with(b"\n"))
+        .map(|line| serde_json::from_slice(line).unwrap())
         .collect()
 }
 
