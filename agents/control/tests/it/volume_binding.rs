@@ -343,6 +343,9 @@ fn attachment_is_deleted_when_its_driver_no_longer_requires_it() {
             json!({"attachRequired": false}),
         ),
     );
+    assert_eq!(attachments(&c).len(), 1, "the mount may still need it");
+    c.now.0 += 60_000;
+    while c.step() {}
     assert!(attachments(&c).is_empty());
     c.assert_idle();
 }

@@ -54,6 +54,10 @@ const MULTI_ATTACH_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long an attacher may stay silent before the pods get an event.
 const ATTACH_TIMEOUT_MS: i64 = 120_000;
 
+/// How long a new attachment stays after its driver has stopped requiring one. A node that still
+/// runs the driver's earlier version needs it to mount the volume.
+const UNREQUIRED_ATTACHMENT_MIN_AGE_MS: i64 = 60_000;
+
 /// How long a node that is not ready may hold a volume that no pod needs.
 const FORCE_DETACH_TIMEOUT_MS: i64 = 360_000;
 
@@ -446,7 +450,10 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
         is_managed_attachment(attachment) && !meta::is_deleting(&attachment.metadata)
     }) {
         if !is_required {
-            plan.push(delete_attachment(attachment));
+            match time_until_age(attachment, UNREQUIRED_ATTACHMENT_MIN_AGE_MS, input.now) {
+                Some(remaining) => plan.requeue_after(remaining),
+                None => plan.push(delete_attachment(attachment)),
+            }
         } else if pods.is_empty() {
             detach(input, pv_name, attachment, plan);
         } else {
@@ -546,6 +553,13 @@ fn requires_attachment(state: &ClusterState, pv_name: &str) -> bool {
         .is_none_or(|driver| driver.spec.attach_required != Some(false))
 }
 
+/// Returns `None` if the attachment has reached that age.
+fn time_until_age(attachment: &VolumeAttachment, age_ms: i64, now: WallMs) -> Option<Duration> {
+    let created_ms = meta::millis(attachment.metadata.creation_timestamp.as_ref()?);
+    let remaining_ms = u64::try_from(created_ms + age_ms - now.0).ok()?;
+    (remaining_ms > 0).then(|| Duration::from_millis(remaining_ms))
+}
+
 /// Returns why an attachment has failed. While its attacher still has time, sets a timer instead.
 fn attach_failure(
     input: &Input<'_>,
@@ -559,9 +573,8 @@ fn attach_failure(
     if let Some(error) = status.and_then(|s| s.attach_error.as_ref()) {
         return error.message.clone();
     }
-    let created_ms = meta::millis(attachment.metadata.creation_timestamp.as_ref()?);
-    if let Ok(remaining_ms @ 1..) = u64::try_from(created_ms + ATTACH_TIMEOUT_MS - input.now.0) {
-        plan.requeue_after(Duration::from_millis(remaining_ms));
+    if let Some(remaining) = time_until_age(attachment, ATTACH_TIMEOUT_MS, input.now) {
+        plan.requeue_after(remaining);
         return None;
     }
     Some(format!(
