@@ -705,6 +705,31 @@ async fn scheduler_retries_failed_binding_and_reports_unschedulable_pod() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pod_is_not_marked_unschedulable_before_its_claim_is_generated() {
+    let fake = FakeApiServer::new();
+    create_namespace(&fake);
+    let _server = start_server(&fake.serve().await, &[], Some(1)).await;
+    for (name, source) in [
+        ("a", "resourceClaimTemplateName"),
+        ("b", "resourceClaimName"),
+    ] {
+        fake.create(json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": { "name": name, "namespace": "d" },
+            "spec": {
+                "containers": [{ "name": "c" }],
+                "resourceClaims": [{ "name": "gpu", source: "missing" }],
+            },
+        }));
+    }
+    let is_marked =
+        |name| fake.get(Kind::Pod, &key(name)).unwrap()["status"]["conditions"].is_array();
+    eventually("the later pod is marked", || is_marked("b")).await;
+    assert!(!is_marked("a"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn scheduler_writes_each_unschedulable_pod_once_and_binds_the_pods_behind_them() {
     const UNSCHEDULABLE: usize = 50;
     let fake = FakeApiServer::new();

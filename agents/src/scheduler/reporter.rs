@@ -48,6 +48,10 @@ impl Reporter {
 
     /// Queues a report. It causes no write if the pod's condition already gives the same reasons.
     pub(super) fn report(&self, pod: Arc<Pod>, diagnosis: Unschedulable) {
+        // Every pod with a claim template starts like this, and kube-scheduler does not attempt it.
+        if scheduler::devices::awaits_generated_claim(&pod) {
+            return;
+        }
         let key = meta::key(&pod.metadata);
         self.reports()
             .insert(key.clone(), Report { pod, diagnosis });

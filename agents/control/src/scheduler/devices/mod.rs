@@ -25,5 +25,5 @@ mod selectors;
 mod shares;
 
 pub use inventory::DeviceInventory;
-pub use pod_claims::{PodClaims, release_claims};
+pub use pod_claims::{PodClaims, awaits_generated_claim, release_claims};
 pub use selectors::{CompileSelector, SelectorError};

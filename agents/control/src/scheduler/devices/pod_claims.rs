@@ -92,6 +92,11 @@ fn resolve_claim<'a>(
     }
 }
 
+/// Returns whether a claim of the pod is still to be created from its template.
+pub fn awaits_generated_claim(pod: &Pod) -> bool {
+    resource_claim::needed_claims(pod).any(|claim| resource_claim::claim_key(pod, claim).is_none())
+}
+
 impl PodClaims {
     /// Resolves the ResourceClaims of a pod.
     pub fn new(pod: &Pod, inventory: &DeviceInventory) -> Self {
