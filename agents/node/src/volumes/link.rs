@@ -52,6 +52,11 @@ pub(super) async fn load_info(link: &Path) -> io::Result<Option<LinkInfo>> {
     checkpoint::load(&link.with_extension(INFO_EXTENSION)).await
 }
 
+/// Like [`load_info`], but blocks on file I/O.
+pub(super) fn read_info(link: &Path) -> io::Result<Option<LinkInfo>> {
+    checkpoint::read(&link.with_extension(INFO_EXTENSION))
+}
+
 /// Reads the info files of all pods. Blocks on file I/O.
 pub(super) fn load_all_infos(root_dir: &RootDir) -> io::Result<Vec<LinkInfo>> {
     let mut infos = Vec::new();

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use k8s_openapi::api::core::v1::CSIPersistentVolumeSource;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
 use kontiki_control::Kind;
@@ -145,6 +146,15 @@ pub(super) async fn load_record(target: &Path) -> io::Result<Option<VolumeRecord
         Some(dir) => blocking::with_path(&dir, read_record).await,
         None => Ok(None),
     }
+}
+
+/// Returns whether `target` is a pod's target path of this CSI volume. Blocks on file I/O.
+pub(in crate::volumes) fn is_target_of(
+    target: &Path,
+    source: &CSIPersistentVolumeSource,
+) -> io::Result<bool> {
+    let record = volume_dir_of(target).map_or(Ok(None), |dir| read_record(&dir))?;
+    Ok(record.is_some_and(|r| r.driver == source.driver && r.volume == source.volume_handle))
 }
 
 /// A volume's directory and its record, or the reason why the record cannot be read.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kontiki_base::BoxFuture;
 use kontiki_base::env::{Env, MonoTime, Task, WallMs};
+use kontiki_control::controllers::storage::attach_detach::attachment_name;
 use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
@@ -352,6 +353,42 @@ async fn read_write_once_pod_volume_is_mounted_for_one_pod_at_a_time() {
     f.prepare(&pod("p")).await.unwrap();
     crate::volumes::release(&f.root_dir, "p").await.unwrap();
     f.prepare(&pod("q")).await.unwrap();
+}
+
+#[tokio::test]
+async fn read_write_once_pod_counts_the_mounts_of_an_earlier_version() {
+    for is_local in [false, true] {
+        let f = Fixture::new().await;
+        let set_source = |name: &str| {
+            let path = f.dir.path().join(name);
+            std::fs::create_dir_all(&path).unwrap();
+            f.edit(PV, |pv| {
+                pv["metadata"]["uid"] = json!(name);
+                if is_local {
+                    pv["spec"]["csi"] = Value::Null;
+                    pv["spec"]["local"] = json!({ "path": path });
+                } else {
+                    pv["spec"]["csi"]["volumeHandle"] = json!(name);
+                }
+            });
+            let (_, attachment) = objects().pop().unwrap();
+            let name = attachment_name(name, "disks.example.com", "n1");
+            let key = format!("volumeattachments//{name}");
+            f.server.state().objects.insert(key, attachment);
+        };
+        // With another access mode, no marker is written, as in earlier versions.
+        for name in ["other", "p"] {
+            set_source(name);
+            f.prepare(&pod(name)).await.unwrap();
+        }
+        f.edit(PV, |pv| {
+            pv["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
+        });
+        let error = f.prepare(&pod("q")).await.unwrap_err().to_string();
+        assert!(error.contains("already in use by another pod"), "{error}");
+        crate::volumes::release(&f.root_dir, "p").await.unwrap();
+        f.prepare(&pod("q")).await.unwrap();
+    }
 }
 
 #[tokio::test]
