@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use sha2::{Digest as _, Sha256};
 
 /// Number of IDs in a pod's range: all the IDs that programs expect to exist.
 pub(crate) const IDS_PER_POD: u32 = 1 << 16;
@@ -76,15 +77,22 @@ impl UsernsAllocator {
         self.0.insert(uid.to_owned(), base);
     }
 
-    /// Returns the first ID of the pod's range, and allocates the lowest free range if it has none.
+    /// Returns the first ID of the pod's range, and allocates a free range if it has none.
     /// Returns `None` if all ranges of `pool` are in use. A pod keeps a range outside the pool.
     pub(crate) fn get_or_allocate(&mut self, uid: &str, pool: &Range<u32>) -> Option<u32> {
         if let Some(base) = self.0.get(uid) {
             return Some(*base);
         }
-        let mut candidates =
-            (pool.start / IDS_PER_POD..pool.end / IDS_PER_POD).map(|n| n * IDS_PER_POD);
-        let base = candidates.find(|base| !self.0.values().any(|taken| taken == base))?;
+        // The search starts at a random range, as in the kubelet, so that a pod rarely gets the IDs
+        // of an earlier pod, or of a pod on another node.
+        let ranges = pool.start / IDS_PER_POD..pool.end / IDS_PER_POD;
+        let digest = Sha256::digest(uid);
+        let random = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+        let first = ranges.start + random.checked_rem(ranges.end - ranges.start)?;
+        let base = (first..ranges.end)
+            .chain(ranges.start..first)
+            .map(|n| n * IDS_PER_POD)
+            .find(|base| !self.0.values().any(|taken| taken == base))?;
         self.record(uid, base);
         Some(base)
     }
@@ -103,24 +111,28 @@ mod tests {
     fn allocator_gives_each_pod_its_own_range() {
         let mut allocator = UsernsAllocator::default();
         allocator.record("old", IDS_PER_POD);
-        assert_eq!(
-            [
-                allocator.get_or_allocate("a", &DEFAULT_POOL),
-                allocator.get_or_allocate("b", &DEFAULT_POOL),
-                allocator.get_or_allocate("a", &DEFAULT_POOL)
-            ],
-            [
-                Some(2 * IDS_PER_POD),
-                Some(3 * IDS_PER_POD),
-                Some(2 * IDS_PER_POD)
-            ]
-        );
+        let pool = IDS_PER_POD..21 * IDS_PER_POD;
+        let mut allocate_all = || {
+            let uids = (1..20).map(|n| n.to_string());
+            Vec::from_iter(uids.map(|uid| allocator.get_or_allocate(&uid, &pool).unwrap()))
+        };
+        let mut bases = allocate_all();
+        assert_eq!(allocate_all(), bases);
+        bases.sort_unstable();
+        assert_eq!(bases, Vec::from_iter((2..21).map(|n| n * IDS_PER_POD)));
+        assert_eq!(allocator.get_or_allocate("new", &pool), None);
         allocator.retain(|uid| uid != "old");
         assert_eq!(
-            allocator.get_or_allocate("c", &DEFAULT_POOL),
+            allocator.get_or_allocate("new", &pool),
             Some(IDS_PER_POD),
             "a released range is reused"
         );
+    }
+
+    #[test]
+    fn first_pods_of_two_nodes_get_different_ranges() {
+        let first_range = |uid| UsernsAllocator::default().get_or_allocate(uid, &DEFAULT_POOL);
+        assert_ne!(first_range("a"), first_range("b"));
     }
 
     #[test]
