@@ -2,12 +2,15 @@
 //!
 //! A repeated event increments the count of the existing Event, similar events are aggregated into
 //! one, and a spam filter limits the rate of events per object. Recording an event never blocks or
-//! fails the caller.
+//! fails the caller. As in kube-controller-manager, each component has its own queue, so a busy one
+//! does not delay the events of the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use kontiki_base::env::{Env, MonoTime, WallMs};
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, limits};
@@ -82,9 +85,11 @@ impl Recorder {
         let recorder = Self {
             queue,
             env: env.clone(),
-            dropped,
+            dropped: dropped.clone(),
         };
-        (recorder, write_events(host, client, env, receiver))
+        let new_writer =
+            move |queue| write_events(host.clone(), client.clone(), env.clone(), queue);
+        (recorder, dispatch_by_source(receiver, dropped, new_writer))
     }
 
     /// Returns whether the future that writes the events has been dropped.
@@ -92,7 +97,7 @@ impl Recorder {
         self.queue.is_closed()
     }
 
-    /// Queues an event. If the queue is full, the event is dropped and counted.
+    /// Queues an event. If the queue of `source` is full, the event is dropped and counted.
     pub fn record(
         &self,
         source: &'static str,
@@ -358,6 +363,37 @@ fn event_object(event: &QueuedEvent, host: &str, name: &str, message: &str) -> V
     })
 }
 
+/// Moves each event to the queue of its source, and runs one writer per queue. Returns when all
+/// recorders have been dropped and their events written.
+async fn dispatch_by_source<Writer: Future<Output = ()>>(
+    mut events: mpsc::Receiver<QueuedEvent>,
+    dropped: Counter,
+    new_writer: impl Fn(mpsc::Receiver<QueuedEvent>) -> Writer,
+) {
+    // Sources are constants, which bounds the number of queues.
+    let mut queues = BTreeMap::new();
+    let mut writers = FuturesUnordered::new();
+    loop {
+        let next = tokio::select! {
+            biased;
+            Some(()) = writers.next() => continue,
+            next = events.recv() => next,
+        };
+        let Some(event) = next else { break };
+        let queue = queues.entry(event.source).or_insert_with(|| {
+            let (queue, receiver) = mpsc::channel(limits::MAX_QUEUED_EVENTS);
+            writers.push(new_writer(receiver));
+            queue
+        });
+        if queue.try_send(event).is_err() {
+            dropped.inc();
+        }
+    }
+    drop(queues);
+    while writers.next().await.is_some() {}
+}
+
+/// Writes the events of one source, in order.
 async fn write_events(
     host: String,
     client: Client,

@@ -1,16 +1,21 @@
-//! Tests of the client's timeouts and retries, against mock servers and with a paused clock.
+//! Tests of the client's timeouts, retries and event queues, against mock servers and with a paused
+//! clock.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime, Task, WallMs};
-use kontiki_base::{BoxFuture, Code};
+use kontiki_base::object::ObjectKey;
+use kontiki_base::{BoxFuture, Code, Uid, limits};
 use kontiki_control::Kind;
+use kontiki_control::plan::{EventType, Regarding};
+use prometheus_client::metrics::counter::Counter;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt as _};
 
+use crate::events::Recorder;
 use crate::transport::{ApiTransport, Channel, ChannelError};
 use crate::{ApiConfig, Client};
 
@@ -144,4 +149,39 @@ async fn write_whose_webhook_fails_gets_one_attempt_on_the_next_server() {
         assert!(error.is_failed_webhook_call(), "{error}");
     }
     assert_eq!(*transport.0.lock().unwrap(), ["a", "b", "a", "b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_one_component_neither_delays_nor_drops_the_events_of_another() {
+    let servers = Arc::new(Servers::default());
+    let config = ApiConfig {
+        endpoints: vec!["0,1".into()],
+        transport: Some(servers.clone()),
+        ..ApiConfig::default()
+    };
+    let env = Arc::new(PausedEnv(Instant::now()));
+    let client = Client::new(&config, env.clone()).unwrap();
+    let dropped = Counter::default();
+    let (recorder, writer) = Recorder::new(client, env, dropped.clone());
+    let writer = tokio::spawn(writer);
+    let writes = || servers.0.lock().unwrap().len();
+
+    // The scheduler has one event in flight, a full queue, and one event too many.
+    let backlog = std::iter::repeat_n("scheduler", limits::MAX_QUEUED_EVENTS + 2);
+    for (index, source) in backlog.chain(["cronjob-controller"]).enumerate() {
+        let regarding = Regarding {
+            kind: Kind::Pod,
+            key: ObjectKey::new("default", format!("pod-{index}")),
+            uid: Uid(index.to_string()),
+        };
+        recorder.record(source, regarding, EventType::Normal, "Test", String::new());
+        tokio::task::yield_now().await;
+    }
+    sleep(Duration::from_millis(500)).await;
+    assert_eq!(writes(), 2, "each component has a write in flight");
+    assert_eq!(dropped.get(), 1);
+
+    drop(recorder);
+    writer.await.unwrap();
+    assert_eq!(writes(), limits::MAX_QUEUED_EVENTS + 2);
 }
