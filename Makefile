@@ -1,5 +1,5 @@
-# `up`, `test` and `dist` install what they need first: see .ci/prepare.
-.PHONY: up test fix dist
+# `up`, `check`, `test` and `dist` install what they need first: see .ci/prepare.
+.PHONY: up check test fix dist
 
 up: ## Builds Kontiki quickly, and starts a highly available cluster on this machine
 	@.ci/prepare up
@@ -7,6 +7,10 @@ up: ## Builds Kontiki quickly, and starts a highly available cluster on this mac
 	@cargo build --locked --release --config .cargo/quick.toml
 	@echo "[4/4] Starting the cluster" >&2
 	@exec $${CARGO_TARGET_DIR:-target}/release/kontiki up $(ARGS)
+
+check: ## Runs rustfmt, clippy and the tests that need no cluster
+	@.ci/prepare check
+	cargo verify check
 
 test: ## Runs rustfmt, clippy, all tests and two chaos plans
 	@.ci/prepare test

@@ -5,9 +5,12 @@
 //! builds the optimized binary, checks that a seed produces the same run in both
 //! builds, simulates hundreds of clusters, and runs `kontiki chaos matrix` and the soak plan.
 //! `cargo verify host` runs only its checks on a Debian virtual machine, which are in `../host`.
+//! `cargo verify check` runs only rustfmt, clippy and the [quick tests](quick_tests).
 //!
 //! No step builds a single package. Cargo recompiles a crate for each feature set, and a package on
 //! its own resolves different features than the whole workspace.
+
+mod quick_tests;
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -28,6 +31,8 @@ enum Step {
     BothBuilds(&'static [&'static str]),
     /// Runs the optimized build and the runtime tests on a Debian virtual machine.
     Host,
+    /// Runs the tests that need no cluster.
+    QuickTests,
 }
 
 impl Step {
@@ -35,6 +40,7 @@ impl Step {
     fn command_line(self) -> String {
         let (program, args) = match self {
             Self::Cargo(args) => ("cargo", args),
+            Self::QuickTests => ("cargo", quick_tests::CARGO_ARGS),
             Self::Host => ("cargo", &["verify", "host"][..]),
             Self::DebugBuild(args) | Self::ReleaseBuild(args) | Self::BothBuilds(args) => {
                 ("kontiki", args)
@@ -52,6 +58,14 @@ impl Step {
             Self::ReleaseBuild(args) => succeeds(kontiki("release", args)),
             Self::BothBuilds(args) => builds_agree(args),
             Self::Host => succeeds(host()),
+            Self::QuickTests => {
+                let mut command = cargo(quick_tests::CARGO_ARGS);
+                let runner = target_dir().join("debug/verify");
+                command
+                    .arg("--config")
+                    .arg(quick_tests::runner_config(&runner));
+                succeeds(command)
+            }
         }
     }
 }
@@ -75,23 +89,18 @@ fn builds_agree(args: &[&str]) -> bool {
     agree
 }
 
+/// The steps of `cargo verify check`.
+const CHECK_STEPS: &[(&str, Step)] = &[
+    ("format", Step::Cargo(FORMAT_ARGS)),
+    ("lints", Step::Cargo(CLIPPY_ARGS)),
+    ("quick tests", Step::QuickTests),
+];
+
 /// The steps, in order. The first failure stops the run.
 const STEPS: &[(&str, Step)] = &[
-    ("format", Step::Cargo(&["fmt", "--all", "--check"])),
+    ("format", Step::Cargo(FORMAT_ARGS)),
     ("dependencies", Step::Cargo(DENY_ARGS)),
-    (
-        "lints",
-        Step::Cargo(&[
-            "clippy",
-            "--locked",
-            "--workspace",
-            "--all-targets",
-            "--quiet",
-            "--",
-            "-D",
-            "warnings",
-        ]),
-    ),
+    ("lints", Step::Cargo(CLIPPY_ARGS)),
     // The end-to-end tests start the binary, so it is built before they run.
     (
         "build",
@@ -178,6 +187,17 @@ const RELEASE_STEPS: &[(&str, Step)] = &[
     ),
 ];
 
+const FORMAT_ARGS: &[&str] = &["fmt", "--all", "--check"];
+const CLIPPY_ARGS: &[&str] = &[
+    "clippy",
+    "--locked",
+    "--workspace",
+    "--all-targets",
+    "--quiet",
+    "--",
+    "-D",
+    "warnings",
+];
 /// The final status names the tests that are marked `#[ignore]`.
 const NEXTEST_ARGS: &[&str] = &[
     "nextest",
@@ -263,12 +283,27 @@ const CERT_EXPIRY_ARGS: &[&str] = &["chaos", "real", "--plan", "years"];
 const HOST_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/host/run");
 
 fn main() -> ExitCode {
-    if std::env::args().nth(1).is_some_and(|arg| arg == "host") {
-        let error = host().args(std::env::args_os().skip(2)).exec();
-        eprintln!("verify: cannot run {HOST_SCRIPT}: {error}");
-        return ExitCode::FAILURE;
-    }
-    match verify() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let steps = match args.as_slice() {
+        [] => STEPS.to_vec(),
+        ["check"] => CHECK_STEPS.to_vec(),
+        ["release"] => [STEPS, RELEASE_STEPS].concat(),
+        ["host", args @ ..] => {
+            let error = host().args(args).exec();
+            eprintln!("verify: cannot run {HOST_SCRIPT}: {error}");
+            return ExitCode::FAILURE;
+        }
+        [quick_tests::RUNNER_ARG, binary, ..] => {
+            let package = std::env::var("CARGO_PKG_NAME").unwrap_or_default();
+            return quick_tests::run(&package, Path::new(binary));
+        }
+        _ => {
+            eprintln!("usage: cargo verify [check | release | host [OPTIONS]]");
+            return ExitCode::from(2);
+        }
+    };
+    match verify(&steps) {
         Ok(code) => code,
         Err(error) => {
             eprintln!(
@@ -281,9 +316,9 @@ fn main() -> ExitCode {
 }
 
 /// Runs the steps, and then lists the tests that could not run on this machine.
-fn verify() -> io::Result<ExitCode> {
+fn verify(steps: &[(&str, Step)]) -> io::Result<ExitCode> {
     std::fs::write(skip_log(), "")?;
-    let code = run_steps();
+    let code = run_steps(steps);
     eprintln!(
         "verify: {}",
         kontiki_skip::summary(&std::fs::read_to_string(skip_log())?)
@@ -291,14 +326,9 @@ fn verify() -> io::Result<ExitCode> {
     Ok(code)
 }
 
-fn run_steps() -> ExitCode {
+fn run_steps(steps: &[(&str, Step)]) -> ExitCode {
     let mut timings = Vec::new();
-    let extra_steps = if std::env::args().nth(1).is_some_and(|arg| arg == "release") {
-        RELEASE_STEPS
-    } else {
-        &[]
-    };
-    for (name, step) in STEPS.iter().chain(extra_steps) {
+    for (name, step) in steps {
         let step = match *step {
             Step::Cargo(NEXTEST_ARGS) if !is_installed("nextest") => Step::Cargo(CARGO_TEST_ARGS),
             Step::Cargo(DENY_ARGS) if !is_installed("deny") => {
