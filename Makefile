@@ -8,7 +8,7 @@ up: ## Builds Kontiki quickly, and starts a highly available cluster on this mac
 	@echo "[4/4] Starting the cluster" >&2
 	@exec $${CARGO_TARGET_DIR:-target}/release/kontiki up $(ARGS)
 
-check: ## Runs rustfmt, clippy and the tests that need no cluster
+check: ## Runs rustfmt, clippy and the quick tests
 	@.ci/prepare check
 	cargo verify check
 

@@ -31,7 +31,7 @@ enum Step {
     BothBuilds(&'static [&'static str]),
     /// Runs the optimized build and the runtime tests on a Debian virtual machine.
     Host,
-    /// Runs the tests that need no cluster.
+    /// Runs the tests that [`quick_tests`] selects.
     QuickTests,
 }
 
