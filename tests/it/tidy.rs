@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ("kontiki-machinery", "proto/machinery", &[]),
     ("kontiki-base", "proto/base", &[]),
-    ("kontiki-experiment", "chaos/experiment", &[]),
+    ("kontiki-experiment", "proto/experiment", &[]),
     ("kontiki-mvcc", "store/mvcc", &["kontiki-base"]),
     ("kontiki-registry", "apiserver/registry", &["kontiki-base"]),
     (
@@ -149,7 +149,7 @@ const PURE_CRATES: &[&str] = &[
     "apiserver/registry",
     "apiserver/typed",
     "agents/control",
-    "chaos/experiment",
+    "proto/experiment",
 ];
 const IMPURE_CRATES: &[&str] = &[
     "tokio", "tonic", "rocksdb", "rand", "hyper", "axum", "futures", "openraft",
