@@ -6,7 +6,7 @@ use kontiki_chaos::HarnessConfig;
 use kontiki_chaos::cli::ChaosArgs;
 use kontiki_cluster::pki::local_ca::LocalCa;
 use kontiki_cluster::pki::profile::Subject;
-use kontiki_testbed::local_cluster::load_balancer;
+use kontiki_local::local_cluster::load_balancer;
 
 /// Runs the command, and returns its exit code.
 pub(crate) async fn run(args: &ChaosArgs) -> u8 {

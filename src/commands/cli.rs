@@ -22,8 +22,8 @@ use kontiki_cluster::login::credential::CredentialArgs;
 use kontiki_cluster::proto_export::ProtoCommand;
 use kontiki_cluster::status::ConsoleArgs;
 use kontiki_cluster::why::WhyArgs;
-use kontiki_testbed::local_cluster::args::{DownArgs, UpArgs};
-use kontiki_testbed::local_cluster::import::ImageArgs;
+use kontiki_local::local_cluster::args::{DownArgs, UpArgs};
+use kontiki_local::local_cluster::import::ImageArgs;
 
 use super::ca::CaCommand;
 use super::machine::MachineCommand;

@@ -5,8 +5,8 @@
 
 use anyhow::Result;
 use kontiki_cluster::{agent, history, install, login, server, why};
+use kontiki_local::local_cluster::{down, import, up};
 use kontiki_proto::env::{SystemEnv, terminated};
-use kontiki_testbed::local_cluster::{down, import, up};
 
 use super::cli::{Command, StoreCommand};
 use super::run_or_install::RunOrInstall::{Install, Run};

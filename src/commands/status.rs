@@ -10,8 +10,8 @@ use kontiki_cluster::host::paths::default_data_dir;
 use kontiki_cluster::memory::MEMORY_CONSUMERS;
 use kontiki_cluster::status::report;
 use kontiki_cluster::status::report::{Member, Node, Problem, StatusReport};
-use kontiki_testbed::local_cluster::kubeconfig::DEFAULT_CONTEXT;
-use kontiki_testbed::local_cluster::layout::{Layout, State};
+use kontiki_local::local_cluster::kubeconfig::DEFAULT_CONTEXT;
+use kontiki_local::local_cluster::layout::{Layout, State};
 
 /// Arguments of `kontiki status`.
 #[derive(Debug, Args)]

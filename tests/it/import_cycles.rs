@@ -25,7 +25,7 @@ static TEST_CODE: LazyLock<Regex> = LazyLock::new(|| {
 
 /// Returns the module that a file defines, or `None` for tests and files outside a `src` directory.
 fn module_of(file: &str) -> Option<ModulePath> {
-    let (crate_dir, rest) = file.strip_suffix(".rs")?.split_once("src/")?;
+    let (crate_dir, rest) = file.strip_suffix(".rs")?.rsplit_once("src/")?;
     if rest.contains("test") || rest.contains("suite") {
         return None;
     }

@@ -79,7 +79,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "kontiki-apiserver",
             "kontiki-cluster",
             "kontiki-experiment",
-            "kontiki-testbed",
+            "kontiki-local",
         ],
     ),
     (
@@ -98,8 +98,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         ],
     ),
     (
-        "kontiki-testbed",
-        "chaos/testbed",
+        "kontiki-local",
+        "src/local",
         &[
             "kontiki-proto",
             "kontiki-control",
@@ -118,7 +118,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "kontiki-control",
             "kontiki-client",
             "kontiki-cluster",
-            "kontiki-testbed",
+            "kontiki-local",
         ],
     ),
     ("kontiki-skip", "tests/skip", &[]),

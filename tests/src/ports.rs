@@ -1,7 +1,7 @@
 //! Picks ports for servers whose addresses must be known to their peers before they start.
 
 // The tests do not link the crates that they test.
-#[path = "../../chaos/testbed/src/host/ports.rs"]
+#[path = "../../src/local/src/host/ports.rs"]
 #[allow(unreachable_pub, reason = "it is public in its own crate")]
 mod reservations;
 

@@ -74,8 +74,7 @@ fn check_args(args: &OperatorArgs, scenario: &Scenario) -> Result<()> {
         bail!("--fault {fault}: the scenario's last step is {steps}");
     }
     if !scenario.images.is_empty() {
-        kontiki_testbed::nodes::preflight()
-            .context("cannot run real containers on this machine")?;
+        kontiki_local::nodes::preflight().context("cannot run real containers on this machine")?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use kontiki_agents::experiment::leases::kill_containers;
 use kontiki_client::Client;
 use kontiki_client::rest::{Method, Request};
 use kontiki_experiment::status::PodRef;
-use kontiki_testbed::local_cluster::ephemeral::EphemeralCluster;
+use kontiki_local::local_cluster::ephemeral::EphemeralCluster;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -22,8 +22,7 @@ use tokio::process::{Child, Command};
 
 use super::scenario::{Scenario, ServiceAccount};
 use crate::check::kube::str_at;
-use crate::kubeconfig;
-use crate::manifests;
+use crate::{kubeconfig, manifests};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

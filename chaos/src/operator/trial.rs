@@ -10,8 +10,8 @@ use kontiki_client::{ApiConfig, Client};
 use kontiki_experiment::duration::HumanDuration;
 use kontiki_experiment::fault::is_write;
 use kontiki_experiment::lease::{Call, ClientLease, LeaseTerm, MAX_TTL};
+use kontiki_local::local_cluster::ephemeral::EphemeralCluster;
 use kontiki_proto::env::SystemEnv;
-use kontiki_testbed::local_cluster::ephemeral::EphemeralCluster;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

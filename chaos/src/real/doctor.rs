@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use kontiki_base::env::Env;
+use kontiki_local::host::tool;
 use kontiki_proto::env::SystemEnv;
-use kontiki_testbed::host::tool;
 
 use super::disk::Disk;
 use super::disk::faulty_fs::FaultyFs;

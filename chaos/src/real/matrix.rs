@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use kontiki_testbed::host::tool;
+use kontiki_local::host::tool;
 use regex::Regex;
 use serde::{Deserialize, Serialize};
 

@@ -10,10 +10,10 @@ use anyhow::{Context as _, Result, bail};
 use futures::future::OptionFuture;
 use kontiki_base::env::Env;
 use kontiki_experiment::status::Run;
+use kontiki_local::local_cluster::readiness;
 use kontiki_proto::etcd::etcdserverpb::kv_client::KvClient;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::etcd::etcdserverpb::{HashKvRequest, RangeRequest, StatusRequest};
-use kontiki_testbed::local_cluster::readiness;
 use tokio::task::JoinSet;
 
 use super::alarms::record_alarms;

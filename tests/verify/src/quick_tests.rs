@@ -56,7 +56,7 @@ fn filters(package: &str, binary: &Path) -> Option<&'static [&'static str]> {
     Some(match package {
         "kontiki-chaos" => &["--skip", "sim::", "--skip", "real::"],
         "kontiki-store" => &["--skip", "raft::tests::"],
-        "kontiki-testbed" => &["--skip", "nodes::tests::"],
+        "kontiki-local" => &["--skip", "nodes::tests::"],
         _ => &[],
     })
 }

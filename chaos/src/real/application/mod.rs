@@ -39,7 +39,7 @@ const IMAGE_HINT: &str = "the cluster cannot reach a registry: list the image's 
 
 /// Checks, before anything is started, that a plan with real containers can run here.
 pub(super) fn preflight(plan: &Plan, config: &HarnessConfig) -> Result<()> {
-    kontiki_testbed::nodes::preflight().context("cannot run real containers on this machine")?;
+    kontiki_local::nodes::preflight().context("cannot run real containers on this machine")?;
     ensure!(
         config.earlier_binary.is_none(),
         "--earlier cannot be used with real containers"

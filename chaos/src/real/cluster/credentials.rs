@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kontiki_testbed::host::tool::{self, ToolError};
+use kontiki_local::host::tool::{self, ToolError};
 
 use crate::load::dial::{ClusterWallClock, TlsCredentials};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kontiki_base::env::Env;
-use kontiki_testbed::host::tool;
+use kontiki_local::host::tool;
 use tokio::process::Command;
 
 use crate::HarnessConfig;

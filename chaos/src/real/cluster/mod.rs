@@ -25,9 +25,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use credentials::{ClientCredentials, Listener};
 use host::{Host, HostFactory};
 use kontiki_base::env::Env;
+use kontiki_local::host::tool;
+use kontiki_local::nodes::StandaloneNode;
 use kontiki_node::runtime::hollow::JOURNAL_FILE;
-use kontiki_testbed::host::tool;
-use kontiki_testbed::nodes::StandaloneNode;
 use nix::sys::signal::Signal;
 use node_journal::ClockAnchor;
 use real_node::RealNode;
@@ -792,7 +792,7 @@ pub(super) fn with_short_timeouts(endpoint: Endpoint) -> Endpoint {
 }
 
 pub(super) fn free_address() -> Result<SocketAddr> {
-    kontiki_testbed::host::ports::free_address().context("cannot pick a free port")
+    kontiki_local::host::ports::free_address().context("cannot pick a free port")
 }
 
 fn allocate_addresses(topology: &Topology, has_netns: bool) -> Result<Vec<ServerAddresses>> {

@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result};
 use kontiki_experiment::fault::Fault as ApplicationFault;
-use kontiki_testbed::host::tool;
-use kontiki_testbed::nodes::StandaloneNode;
+use kontiki_local::host::tool;
+use kontiki_local::nodes::StandaloneNode;
 
 use crate::plan::fault::Fault;
 use crate::plan::{self, Plan};
@@ -49,7 +49,7 @@ impl RealNode {
         machine.power_on()?;
         let built_in = scope.dir.join("images.tar");
         if !built_in.exists() {
-            kontiki_testbed::image::write_demo_file(&built_in)?;
+            kontiki_local::image::write_demo_file(&built_in)?;
         }
         for archive in std::iter::once(&built_in).chain(&plan.application.images) {
             // The node has its own /run and /var/log, so it may not see the archive where it is.

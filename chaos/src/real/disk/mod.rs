@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use faulty_fs::FaultyFs;
-use kontiki_testbed::host::tool::{self, ToolError};
+use kontiki_local::host::tool::{self, ToolError};
 
 use super::system::native;
 use super::system::run_scope::RunScope;

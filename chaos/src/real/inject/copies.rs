@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kontiki_local::host::tool;
 use kontiki_node::runtime::hollow::JOURNAL_FILE;
-use kontiki_testbed::host::tool;
 use nix::sys::signal::Signal;
 use tokio::sync::MutexGuard;
 

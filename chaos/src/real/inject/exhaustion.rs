@@ -4,7 +4,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use kontiki_testbed::host::tool;
+use kontiki_local::host::tool;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 

@@ -4,11 +4,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kontiki_local::host::tool;
 use kontiki_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use kontiki_proto::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
 };
-use kontiki_testbed::host::tool;
 use nix::sys::signal::Signal;
 
 use super::{FaultTargets, InjectError, Injector, Proof, monitor};

@@ -4,8 +4,8 @@
 use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
+use kontiki_local::host::tool;
 use kontiki_node::runtime::hollow::{JOURNAL_FILE, OUTAGE_FILE};
-use kontiki_testbed::host::tool;
 use nix::sys::signal::Signal;
 
 use super::{FaultTargets, InjectError, Injector, Proof, monitor};

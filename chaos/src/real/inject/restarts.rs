@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use kontiki_local::host::tool;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::etcd::etcdserverpb::{MoveLeaderRequest, StatusRequest, StatusResponse};
-use kontiki_testbed::host::tool;
 use nix::sys::signal::Signal;
 
 use super::{FaultTargets, InjectError, Injector, Proof, monitor};

@@ -14,8 +14,8 @@ use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use kontiki_testbed::host::netns;
-use kontiki_testbed::host::tool::{self, ToolError};
+use kontiki_local::host::netns;
+use kontiki_local::host::tool::{self, ToolError};
 
 use super::system::run_scope::RunScope;
 

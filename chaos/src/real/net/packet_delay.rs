@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use kontiki_base::env::Env;
+use kontiki_local::host::tool::{self, ToolError};
 use kontiki_node::faults::holder::packet_queue::PacketQueue;
 use kontiki_proto::env::SystemEnv;
-use kontiki_testbed::host::tool::{self, ToolError};
 
 use crate::plan::PlanRng;
 

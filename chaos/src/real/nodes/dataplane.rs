@@ -9,7 +9,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::Client;
 use kontiki_client::api::{Scope, key_of};
 use kontiki_control::Kind;
-use kontiki_testbed::host::{netns, tool};
+use kontiki_local::host::{netns, tool};
 use serde_json::Value;
 use tokio::task::block_in_place;
 

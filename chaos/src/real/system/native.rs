@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use kontiki_testbed::host::tool::{self, ToolError};
+use kontiki_local::host::tool::{self, ToolError};
 
 const CLOCK_SOURCE: &str = include_str!("native/clock.c");
 const FSDOWN_SOURCE: &str = include_str!("native/fsdown.c");

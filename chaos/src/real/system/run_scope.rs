@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kontiki_testbed::host::netns;
-use kontiki_testbed::host::tool::{self, ToolError};
-use kontiki_testbed::nodes::StandaloneNode;
+use kontiki_local::host::netns;
+use kontiki_local::host::tool::{self, ToolError};
+use kontiki_local::nodes::StandaloneNode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 

@@ -17,8 +17,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
+use kontiki_local::host::tool;
 use kontiki_proto::env::SystemEnv;
-use kontiki_testbed::host::tool;
 
 use super::run_scope::RunScope;
 

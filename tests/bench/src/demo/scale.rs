@@ -12,10 +12,10 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
 use kontiki_control::quantity;
+use kontiki_local::local_cluster::layout::Layout;
+use kontiki_local::local_cluster::readiness::is_ready;
 use kontiki_proto::etcd::etcdserverpb::StatusRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use kontiki_testbed::local_cluster::layout::Layout;
-use kontiki_testbed::local_cluster::readiness::is_ready;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ pub(super) struct ScaleArgs {
 }
 
 pub(super) async fn run(args: &ScaleArgs) -> Result<()> {
-    kontiki_testbed::nodes::preflight()
+    kontiki_local::nodes::preflight()
         .map_err(|missing| anyhow!("the demo requires real containers: {missing}"))?;
     let write_error = || format!("cannot write {}", args.output.display());
     let output_dir = std::path::absolute(&args.output)
@@ -143,7 +143,7 @@ async fn deploy(kube: &KubeClient) -> Result<SocketAddr> {
         .and_then(quantity::parse_units)
         .context("the node reports no allocatable memory")?;
     let container = json!({
-        "name": "web", "image": kontiki_testbed::image::DEMO_IMAGES[0],
+        "name": "web", "image": kontiki_local::image::DEMO_IMAGES[0],
         // Exactly three pods fit on a node, whatever the machine's memory.
         "resources": {
             "requests": {"cpu": "100m", "memory": (memory * 3 / 10).to_string()},

@@ -66,7 +66,7 @@ pub(crate) struct MemberOptions {
 
 pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>> {
     (0..count)
-        .map(|_| Ok(kontiki_testbed::host::ports::free_address()?.port()))
+        .map(|_| Ok(kontiki_local::host::ports::free_address()?.port()))
         .collect()
 }
 
