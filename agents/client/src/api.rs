@@ -14,8 +14,8 @@ use kontiki_base::code::Retry;
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision, Term, Uid};
-use kontiki_control::Kind;
-use kontiki_control::plan::PatchType;
+use kontiki_model::Kind;
+use kontiki_model::plan::PatchType;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self as pb};
 use kontiki_proto::node::node_session_client::NodeSessionClient;
@@ -56,7 +56,7 @@ pub struct Object {
 impl Object {
     /// Decodes the JSON.
     pub fn parse<T: serde::de::DeserializeOwned>(&self) -> Result<T, ApiError> {
-        kontiki_control::decode::from_slice(&self.raw)
+        kontiki_model::decode::from_slice(&self.raw)
             .map_err(|e| ApiError::new("decode", Code::Internal, e.to_string()))
     }
 }

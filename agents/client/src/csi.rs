@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Secret, SecretReference};
 use kontiki_base::object::ObjectKey;
-use kontiki_control::Kind;
-use kontiki_control::controllers::storage::pv_helpers;
+use kontiki_model::{Kind, pv_helpers};
 use kontiki_proto::csi::VolumeCapability;
 use kontiki_proto::csi::volume_capability::access_mode::Mode;
 use kontiki_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};

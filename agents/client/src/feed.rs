@@ -10,7 +10,7 @@ use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use kontiki_base::limits;
-use kontiki_control::feed::{Chunk, Replica, TopicChange};
+use kontiki_model::feed::{Chunk, Replica, TopicChange};
 use kontiki_proto::node as pb;
 use prost::Message as _;
 
@@ -166,7 +166,7 @@ impl Decoder {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_control::feed::topic::record_hash;
+    use kontiki_model::feed::topic::record_hash;
 
     use super::*;
 

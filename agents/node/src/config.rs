@@ -10,8 +10,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Taint;
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig;
-use kontiki_control::cluster_network::{Backend, ClusterNetwork};
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::cluster_network::{Backend, ClusterNetwork};
 
 use crate::cgroups::CgroupDriver;
 use crate::eviction::policy::{EvictionPolicy, ImageGcPolicy};
@@ -128,7 +128,7 @@ pub struct NodePolicy {
     /// Image garbage collection policy. `None` disables it.
     pub image_gc: Option<ImageGcPolicy>,
     /// Resources that are reserved for the system and not allocatable to pods.
-    pub system_reserved: kontiki_control::scheduler::resources::Resources,
+    pub system_reserved: kontiki_model::resources::Resources,
     /// How long the data of a deleted local volume stays in the trash.
     pub volume_trash_retention: Duration,
     /// Location of the static pod manifests.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use kontiki_base::env::Env;
-use kontiki_control::scheduler::resources::Resources;
+use kontiki_model::resources::Resources;
 use tokio::sync::{OnceCell, watch};
 
 use crate::api::events::NodeEventRecorder;

@@ -14,9 +14,10 @@ use kontiki_client::api::{Client, DeleteOptions};
 use kontiki_client::error::ApiError;
 use kontiki_client::events::Recorder;
 use kontiki_control::autoscale::cluster_autoscaler::{
-    ClusterSimulator, Iteration, Planner, Step, TO_BE_DELETED_TAINT, needs_scale_up,
+    ClusterSimulator, Iteration, Planner, Step, needs_scale_up,
 };
 use kontiki_control::plan::{EventType, PatchType, Regarding};
+use kontiki_control::taint::TO_BE_DELETED_TAINT;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::supervisor::restart_on_panic;
 use serde_json::json;

@@ -8,7 +8,7 @@ use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::{ApiError, Client};
 use kontiki_control::Kind;
-use kontiki_control::controllers::storage::attach_detach::UPSTREAM_NAMES_ANNOTATION;
+use kontiki_control::attachment::UPSTREAM_NAMES_ANNOTATION;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::node::Hello;
 use serde_json::{Map, Value, json};

@@ -10,11 +10,11 @@ use kontiki_client::csi::{
     DRIVER_HEADER, build_volume_capability, read_secret_data, with_rpc_timeout,
 };
 use kontiki_client::transport::{Channel, build_channels};
-use kontiki_control::controllers::storage::pv_helpers::{csi_source, pv_capacity_bytes};
 use kontiki_control::controllers::storage::sidecars::call::{
     CsiOperation, DriverCall, DriverError, DriverResponse, StringMap,
 };
 use kontiki_control::meta;
+use kontiki_control::pv_helpers::{csi_source, pv_capacity_bytes};
 use kontiki_proto::csi as wire;
 use kontiki_proto::csi::controller_client::ControllerClient;
 use kontiki_proto::csi::controller_service_capability::Type;

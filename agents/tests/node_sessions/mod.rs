@@ -395,7 +395,7 @@ async fn deleted_node_returns_only_when_its_agent_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_that_was_rolled_back_gets_the_old_attachment_names() {
-    use kontiki_control::controllers::storage::attach_detach::UPSTREAM_NAMES_ANNOTATION;
+    use kontiki_control::attachment::UPSTREAM_NAMES_ANNOTATION;
     let fake = FakeApiServer::new();
     let server = start_server(&fake.serve().await, &[], Some(1)).await;
     let annotation = || node(&fake)["metadata"]["annotations"][UPSTREAM_NAMES_ANNOTATION].clone();

@@ -142,9 +142,9 @@ catalogue! {
     "M77" "apiserver/src/verbs/quota.rs" "a quota is checked but not charged", "check-then-act race" => "K16";
     "M78" "agents/control/src/controllers/policy/quota.rs" "unscheduled pods do not count against quota", "Kubernetes semantics" => "K16";
     "M79" "apiserver/registry/src/admission/pod_security/mod.rs" "Pod Security admission enforces the audit level instead of the enforce level", "pod security" => "K19";
-    "M80" "agents/control/src/proxy/state.rs" "the proxy ignores an EndpointSlice that shrinks", "incremental rule updates" => "K20";
-    "M81" "agents/control/src/proxy/state.rs" "endpoint changes do not update the proxy rules", "incremental rule updates" => "K21" | "K20";
-    "M82" "agents/control/src/dns/index.rs" "cluster DNS ignores updates to an EndpointSlice", "caches" => "K22";
+    "M80" "agents/model/src/proxy/state.rs" "the proxy ignores an EndpointSlice that shrinks", "incremental rule updates" => "K20";
+    "M81" "agents/model/src/proxy/state.rs" "endpoint changes do not update the proxy rules", "incremental rule updates" => "K21" | "K20";
+    "M82" "agents/model/src/dns/index.rs" "cluster DNS ignores updates to an EndpointSlice", "caches" => "K22";
     "M83" "agents/control/src/controllers/workload/daemonset/nodes.rs" "the DaemonSet controller does not count pods that are not bound yet", "Kubernetes, expectations" => "K23";
     "M84" "agents/control/src/controllers/workload/job/tracking.rs" "finished pods are never added to their Job's counters", "Kubernetes, job tracking" => "K23";
     "M85" "agents/control/src/controllers/workload/cronjob/mod.rs" "a CronJob with concurrencyPolicy Forbid starts a concurrent Job", "Kubernetes semantics" => "K23";
@@ -160,7 +160,7 @@ catalogue! {
     "M94" "agents/src/session/mod.rs" "a node session writes with the server's identity", "confused deputy" => "K28";
     "M95" "agents/src/scheduler/mod.rs" "the scheduler waits for the status write of each unschedulable pod", "head-of-line blocking" => "K29", Scenario "failover";
     "M96" "apiserver/src/verbs/commit.rs" "an idempotency key is not recorded, so a retry is executed again", "at-least-once delivery" => "K31";
-    "M97" "agents/control/src/dra/taints.rs" "a DeviceTaintRule taints devices that it does not select", "an ignored selector" => "K32";
+    "M97" "agents/model/src/dra/taints.rs" "a DeviceTaintRule taints devices that it does not select", "an ignored selector" => "K32";
     "M98" "agents/node/src/volumes/pod_certificate/mod.rs" "a pod's certificate is never renewed", "a timer that is not rearmed" => "K26";
     "M99" "store/src/snapshot/changes/merge.rs" "a restore to a point in time applies changes after that time", "an ignored upper bound" => "restore", Scenario "backups";
     "M100" "store/src/snapshot/changes/shipper.rs" "a partitioned member records its own revision as that of the second", "a stale read" => "restore", Scenario "backups";
@@ -178,7 +178,7 @@ catalogue! {
     "M112" "agents/cluster/src/fitness/assess.rs" "servers do not compare their settings", "configuration drift" => "honest-status", Cell "follower/other-settings-service-account-issuer";
     "M113" "store/src/raft/peers.rs" "a member does not notice that it runs from an older copy of its data", "etcd #13509" => "honest-status", Cell "follower/stale-data";
     "M114" "agents/src/session/duplicate.rs" "a copy of a node is accepted while the original runs", "a cloned virtual machine" => "node-copy", Scenario "node-copy";
-    "M115" "agents/control/src/node_silence.rs" "after a full disruption, missing nodes get no new grace period", "Kubernetes semantics" => "K14", Scenario "full-disruption";
+    "M115" "agents/model/src/node_silence.rs" "after a full disruption, missing nodes get no new grace period", "Kubernetes semantics" => "K14", Scenario "full-disruption";
     "M116" "store/src/snapshot/scheduled/owner.rs" "a member without a quorum saves its stale state as the newest snapshot", "a stale read" => "restore", Scenario "backups";
     "M117" "store/src/snapshot/changes/clock.rs" "the seconds before a member has compared its clock cannot be restored", "a discarded sample" => "restore", Scenario "backups";
 }

@@ -11,14 +11,13 @@ use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
 use super::controller::Enqueue;
-use super::finalizers;
 use crate::cluster_state::{ClusterState, OldNew};
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
 use crate::packed::PodSummary;
 use crate::plan::{Action, PatchType, Plan, Precondition};
-use crate::selector;
 use crate::store::Store;
+use crate::{finalizers, selector};
 
 /// The relation between a controller and an object that it might own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

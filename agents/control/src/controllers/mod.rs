@@ -20,7 +20,6 @@ pub mod cluster;
 pub mod controller;
 pub mod controller_ref;
 pub mod device;
-pub mod finalizers;
 pub mod input;
 pub mod network;
 pub mod node;

@@ -9,7 +9,7 @@ use kontiki_base::local_storage::CONTROLLER_NODES_ANNOTATION;
 use kontiki_base::object::ObjectKey;
 
 use super::storage::StorageCache;
-use crate::controllers::storage::pv_helpers::{class_of_pvc, pvc_request_bytes};
+use crate::pv_helpers::{class_of_pvc, pvc_request_bytes};
 use crate::{meta, quantity, selector};
 
 /// The CSIStorageCapacity objects that are large enough for one PVC, or `None` if its driver

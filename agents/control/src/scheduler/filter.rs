@@ -10,12 +10,11 @@ use super::affinity::AffinityState;
 use super::affinity_class::{AffinityClass, NamespaceLabels};
 use super::devices;
 use super::snapshot::node_match::NodeMatcher;
-use super::snapshot::{
-    AssignedPod, CPU_MEMORY, CpuMemory, HostPort, NodeInfo, Snapshot, cpu_memory,
-};
+use super::snapshot::{AssignedPod, CPU_MEMORY, CpuMemory, NodeInfo, Snapshot, cpu_memory};
 use super::spread::SpreadConstraint;
 use super::volumes::PodVolumes;
 use crate::controllers::storage::pod_pvcs;
+use crate::host_port::HostPort;
 use crate::meta;
 pub use crate::node_affinity::matches_node_affinity;
 use crate::resources::{Resources, format_amount, requests};

@@ -21,12 +21,10 @@ use super::snapshot::{Reservation, Snapshot};
 use super::volumes::{PodVolumes, PvSource};
 use crate::controllers::storage::binder::bind_volume_to_claim;
 use crate::controllers::storage::pod_pvcs;
-use crate::controllers::storage::pv_helpers::{
-    SELECTED_NODE, event_action, is_bound, patch_if_unchanged, volume_name,
-};
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{EventType, Plan};
+use crate::pv_helpers::{SELECTED_NODE, event_action, is_bound, patch_if_unchanged, volume_name};
 
 /// The default of kube-scheduler's `bindTimeoutSeconds`.
 const BIND_TIMEOUT: Duration = Duration::from_mins(10);

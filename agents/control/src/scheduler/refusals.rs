@@ -11,8 +11,8 @@ use kontiki_base::object::ObjectKey;
 
 use crate::cluster_state::OldNew;
 use crate::controllers::storage::pod_pvcs;
-use crate::controllers::storage::pv_helpers::{SELECTED_NODE, volume_name};
 use crate::meta;
+use crate::pv_helpers::{SELECTED_NODE, volume_name};
 
 const MAX_REFUSALS_PER_PVC: usize = 128;
 

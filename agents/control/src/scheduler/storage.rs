@@ -11,10 +11,8 @@ use kontiki_base::object::ObjectKey;
 
 use super::refusals::Refusals;
 use crate::cluster_state::{ClusterState, Delta};
-use crate::controllers::storage::pv_helpers::{
-    SELECTED_NODE, claim_ref, class_of_pvc, is_bound, is_delay_binding_mode,
-};
 use crate::meta;
+use crate::pv_helpers::{SELECTED_NODE, claim_ref, class_of_pvc, is_bound, is_delay_binding_mode};
 use crate::store::Store;
 
 /// The storage objects that the volume filters read, as last observed by the informers.

@@ -10,8 +10,8 @@ use super::snapshot::Snapshot;
 use super::storage::StorageCache;
 use super::volumes::FailureReason;
 use crate::controllers::storage::pod_pvcs;
-use crate::controllers::storage::pv_helpers::{csi_source, volume_name};
 use crate::meta;
+use crate::pv_helpers::{csi_source, volume_name};
 
 /// Identifies a volume of a driver. Several PVs can name the same one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

@@ -14,11 +14,11 @@ use super::storage::StorageCache;
 use crate::controllers::storage::matching::{self, MatchScope};
 use crate::controllers::storage::pod_pvcs;
 use crate::controllers::storage::provision::local_storage_dir;
-use crate::controllers::storage::pv_helpers::{
+use crate::pv_helpers::{
     SELECTED_NODE, claim_ref, class_of_pvc, is_bound, is_reserved_for, pv_capacity_bytes,
     pvc_request_bytes, volume_name,
 };
-use crate::meta;
+use crate::{meta, pv_helpers};
 
 /// The provisioner of classes whose PVs are created manually.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
@@ -224,7 +224,7 @@ impl PodVolumes {
     ) -> Option<FailureReason> {
         for pv in &self.bound_pvs {
             let name = meta::name(&pv.metadata);
-            if !matching::is_accessible_from(node, pv) {
+            if !pv_helpers::is_accessible_from(node, pv) {
                 return Some((
                     "node(s) didn't match PersistentVolume's node affinity",
                     format!("volume {name} is on another node"),

@@ -5,10 +5,11 @@ use std::time::Duration;
 use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_base::object::ObjectKey;
 use kontiki_control::autoscale::cluster_autoscaler::{
-    ClusterSimulator, Instance, NodeGroup, Planner, Step, TO_BE_DELETED_TAINT,
+    ClusterSimulator, Instance, NodeGroup, Planner, Step,
 };
 use kontiki_control::cluster_state::Change;
 use kontiki_control::scheduler::Snapshot;
+use kontiki_control::taint::TO_BE_DELETED_TAINT;
 use kontiki_control::{ClusterState, Kind, meta};
 use serde_json::{Value, json};
 

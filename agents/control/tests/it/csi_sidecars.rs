@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 
 use kontiki_base::local_storage::CONTROLLER_NODES_ANNOTATION;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::controllers::storage::attach_detach::{
-    MANAGED_ATTACH_ANNOTATION, unique_volume_name,
-};
+use kontiki_control::attachment::{MANAGED_ATTACH_ANNOTATION, unique_volume_name};
 use kontiki_control::controllers::storage::sidecars::call::{
     CsiOperation, CsiStep, DriverCall, DriverError, DriverResponse,
 };

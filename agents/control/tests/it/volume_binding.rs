@@ -6,7 +6,7 @@ use kontiki_control::controllers::storage::{
     attach_detach, binder, ephemeral, reclaim, volumes_attached,
 };
 use kontiki_control::plan::Action;
-use kontiki_control::{Kind, meta};
+use kontiki_control::{Kind, attachment, meta};
 use serde_json::{Value, json};
 
 use crate::common::{Cluster, manifest, merge};
@@ -485,7 +485,7 @@ fn forced_detach_waits_six_minutes_after_the_last_pod() {
 #[test]
 fn volume_of_a_finished_pod_is_not_attached_to_its_deleted_node() {
     let mut c = Cluster::new(1);
-    let metadata = json!({"annotations": {attach_detach::MANAGED_ATTACH_ANNOTATION: "true"}});
+    let metadata = json!({"annotations": {attachment::MANAGED_ATTACH_ANNOTATION: "true"}});
     c.patch(Kind::Node, "n0", json!({"metadata": metadata}));
     use_csi_volume(&mut c, "v");
     c.patch(Kind::Pod, "v", json!({"status": {"phase": "Succeeded"}}));
@@ -563,8 +563,7 @@ fn detach_fails_if_the_node_has_begun_to_mount_since_it_was_cached() {
 fn detach_is_announced_before_the_node_is_checked_and_withdrawn_for_a_new_pod() {
     let is_announced = |c: &Cluster| {
         let attachment = c.get(Kind::VolumeAttachment, &attachments(c)[0]).unwrap();
-        attachment["metadata"]["annotations"][attach_detach::DETACH_REQUESTED_ANNOTATION]
-            .is_string()
+        attachment["metadata"]["annotations"][attachment::DETACH_REQUESTED_ANNOTATION].is_string()
     };
     let mut c = Cluster::new(1);
     use_csi_volume(&mut c, "v");

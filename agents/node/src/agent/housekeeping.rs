@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_client::api::{Client, Scope};
-use kontiki_control::{Kind, meta};
+use kontiki_model::{Kind, meta};
 
 use crate::context::NodeContext;
 use crate::eviction::headroom::Headroom;

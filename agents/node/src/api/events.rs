@@ -8,8 +8,8 @@ use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
 use kontiki_client::events::Recorder;
-use kontiki_control::plan::{EventType, Regarding};
-use kontiki_control::{Kind, meta};
+use kontiki_model::plan::{EventType, Regarding};
+use kontiki_model::{Kind, meta};
 
 use crate::pod_spec::ephemeral::ephemeral_containers;
 use crate::pod_spec::init_containers;

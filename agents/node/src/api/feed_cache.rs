@@ -8,8 +8,8 @@ use bytes::Bytes;
 use kontiki_base::Revision;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Object;
-use kontiki_control::Kind;
-use kontiki_control::feed::{Replica, TopicChange, topic};
+use kontiki_model::Kind;
+use kontiki_model::feed::{Replica, TopicChange, topic};
 use tokio::sync::Notify;
 
 use super::reflector::ReflectorEvent;

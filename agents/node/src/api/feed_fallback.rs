@@ -10,9 +10,9 @@ use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::{Client, Object, Scope, key_of};
 use kontiki_client::error::ApiError;
-use kontiki_control::Kind;
-use kontiki_control::feed::topic::SHARED_KINDS;
-use kontiki_control::feed::{PodInfo, Publisher, TopicChange};
+use kontiki_model::Kind;
+use kontiki_model::feed::topic::SHARED_KINDS;
+use kontiki_model::feed::{PodInfo, Publisher, TopicChange};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 

@@ -13,7 +13,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision, limits};
 use kontiki_client::api::{Client, Object, Scope};
 use kontiki_client::error::ApiError;
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 use serde_json::Value;
 
 use super::feed_cache::FeedCache;
@@ -242,7 +242,7 @@ impl ObjectCache {
 #[cfg(test)]
 mod tests {
     use kontiki_client::ApiConfig;
-    use kontiki_control::feed::{TopicChange, topic};
+    use kontiki_model::feed::{TopicChange, topic};
     use kontiki_proto::env::SystemEnv;
     use serde_json::json;
 

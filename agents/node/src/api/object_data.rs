@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 use serde_json::Value;
 
 /// Returns the decoded data of a ConfigMap or Secret.

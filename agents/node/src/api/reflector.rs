@@ -9,7 +9,7 @@ use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::{Client, Object, Scope, WatchEvent, jittered, key_of};
 use kontiki_client::error::ApiError;
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 use serde_json::Value;
 
 /// Initial and maximum backoff between attempts. Many nodes watch the same resource, and they all

@@ -15,18 +15,16 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
 use kontiki_client::csi::with_rpc_timeout;
-use kontiki_control::controllers::device::resource_claim;
-use kontiki_control::dra::claims::allocated_devices;
-use kontiki_control::dra::extended_resources;
-use kontiki_control::{Kind, meta};
+use kontiki_model::dra::claims::allocated_devices;
+use kontiki_model::dra::{claims, extended_resources};
+use kontiki_model::{Kind, meta};
 use kontiki_proto::dra as wire;
 use kontiki_proto::pod_resources::{CdiDevice, ClaimResource, DynamicResource};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
-use super::dra_drivers;
 use super::dra_health::DeviceKey;
-use super::pod_checkpoint;
+use super::{dra_drivers, pod_checkpoint};
 use crate::host::blocking::{self, KeyedLocks};
 use crate::host::checkpoint;
 use crate::host::paths::{RootDir, pod_dir};
@@ -159,8 +157,8 @@ async fn lock_claims(claims: &[PreparedClaim]) -> Vec<OwnedMutexGuard<()>> {
 
 async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<PreparedClaim>> {
     let mut keys = Vec::new();
-    for pod_claim in resource_claim::needed_claims(pod) {
-        let key = resource_claim::claim_key(pod, pod_claim).with_context(|| {
+    for pod_claim in claims::needed_claims(pod) {
+        let key = claims::claim_key(pod, pod_claim).with_context(|| {
             format!(
                 "the ResourceClaim for pod claim {} has not been created from its template yet",
                 pod_claim.name
@@ -179,8 +177,7 @@ async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<Prepared
             .await
             .and_then(|object| object.parse())?;
         ensure!(
-            resource_claim::allocation(&claim).is_some()
-                && resource_claim::is_reserved_for(&claim, pod),
+            claims::allocation(&claim).is_some() && claims::is_reserved_for(&claim, pod),
             "ResourceClaim {key} is not reserved for this pod: only a scheduler can allocate and \
              reserve it"
         );
@@ -205,8 +202,7 @@ async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<Prepared
 /// Prepares all ResourceClaims of a pod. The drivers are called every time, because a host reboot
 /// undoes their work. The claims are fetched from the API only the first time.
 pub(crate) async fn prepare(pod: &Pod, root_dir: &RootDir, client: &Client) -> anyhow::Result<()> {
-    if resource_claim::pod_claims(pod).is_empty() && extended_resources::claim_status(pod).is_none()
-    {
+    if claims::pod_claims(pod).is_empty() && extended_resources::claim_status(pod).is_none() {
         return Ok(());
     }
     let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
@@ -278,9 +274,9 @@ async fn prepare_claim(
 fn used_claims<'a>(pod: &'a Pod, c: &'a Container) -> Vec<(&'a str, Option<&'a str>)> {
     let named = c.resources.iter().flat_map(|r| r.claims.iter().flatten());
     let is_skipped = |name: &str| {
-        resource_claim::pod_claims(pod)
+        claims::pod_claims(pod)
             .iter()
-            .any(|claim| claim.name == name && !resource_claim::is_needed(pod, claim))
+            .any(|claim| claim.name == name && !claims::is_needed(pod, claim))
     };
     let named = named
         .filter(|claim| !is_skipped(&claim.name))

@@ -16,7 +16,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kontiki_base::env::MonoTime;
 use kontiki_client::api::{Client, Scope};
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 use kontiki_proto::dra::dra_plugin_client::DraPluginClient;
 use kontiki_proto::plugin::PluginInfo;
 use tokio::net::UnixStream;

@@ -12,9 +12,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Context as _;
 use kontiki_base::env::Env;
-use kontiki_control::proxy::ServiceAddr;
-use kontiki_control::proxy::syntax::{self, Syntax};
 use kontiki_machinery::cidr::{IpFamily, IpNet};
+use kontiki_model::proxy::syntax::Syntax;
+use kontiki_model::proxy::{ServiceAddr, syntax};
 use tokio::net::{TcpListener, UdpSocket};
 
 use crate::host::command::{iptables, run, run_if_installed};

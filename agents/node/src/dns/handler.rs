@@ -9,7 +9,7 @@ use hickory_server::proto::op::{
 };
 use hickory_server::proto::rr::{DNSClass, Name, Record, RecordType};
 use kontiki_base::env::Env;
-use kontiki_control::dns::{Answer, RecordData};
+use kontiki_model::dns::{Answer, RecordData};
 
 use super::forward::Forwarder;
 use super::metrics::DnsMetrics;

@@ -6,7 +6,7 @@
 //! such an outage. All other queries are forwarded to the node's own nameservers, and their
 //! responses are cached.
 //!
-//! [`kontiki_control::dns`] decides which records a name has.
+//! [`kontiki_model::dns`] decides which records a name has.
 //!
 //! - `address`, `listen`: the DNS address on this node, and its UDP and TCP listeners
 //! - `handler`, `wire`: answer one request, and encode the response
@@ -36,9 +36,9 @@ pub use address::{LISTEN_PORT, listen_address};
 use forward::Forwarder;
 use handler::QueryHandler;
 use kontiki_base::env::{Env, Task};
-use kontiki_control::cluster_network::Backend;
-use kontiki_control::dns::Zones;
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::cluster_network::Backend;
+use kontiki_model::dns::Zones;
 pub(super) use metrics::DnsMetrics;
 use service_cache::ServiceCache;
 

@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::{Object, key_of};
-use kontiki_control::Kind;
-use kontiki_control::dns::{Answer, DnsIndex, QueryType, Zones};
+use kontiki_model::Kind;
+use kontiki_model::dns::{Answer, DnsIndex, QueryType, Zones};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

@@ -54,7 +54,7 @@ async fn write_atomically(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use kontiki_client::api::Object;
-    use kontiki_control::dns::{Answer, QueryType};
+    use kontiki_model::dns::{Answer, QueryType};
     use serde_json::json;
 
     use super::*;

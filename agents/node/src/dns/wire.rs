@@ -7,7 +7,7 @@ use hickory_server::proto::op::{Message, ResponseCode};
 use hickory_server::proto::rr::rdata::{CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 use hickory_server::proto::serialize::binary::{BinEncodable as _, BinEncoder};
-use kontiki_control::dns::{QueryType, RecordData};
+use kontiki_model::dns::{QueryType, RecordData};
 
 /// The largest UDP payload that crosses any network without fragmentation.
 pub(super) const MAX_UDP_PAYLOAD: u16 = 1_232;

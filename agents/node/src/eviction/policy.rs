@@ -1,11 +1,12 @@
 //! Eviction signals, thresholds and image GC settings, in the syntax of the kubelet's flags.
 
-use k8s_openapi::jiff::SignedDuration;
-use kontiki_control::quantity;
-use kontiki_machinery::duration;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
+
+use k8s_openapi::jiff::SignedDuration;
+use kontiki_machinery::duration;
+use kontiki_model::quantity;
 
 /// A node condition that reports resource pressure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

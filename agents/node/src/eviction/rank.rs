@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, Taint};
-use kontiki_control::quantity;
-use kontiki_control::scheduler::priority;
-use kontiki_control::scheduler::resources::{format_amount, limits, requests};
-use kontiki_control::taint::tolerates;
+use kontiki_model::pending::priority;
+use kontiki_model::quantity;
+use kontiki_model::resources::{format_amount, limits, requests};
+use kontiki_model::taint::tolerates;
 
 use super::policy::{PressureCondition, Signal};
 use super::stats::{DiskUsage, PodUsage};
@@ -190,7 +190,7 @@ pub(crate) fn check_pressure_admission(
 
 #[cfg(test)]
 mod tests {
-    use kontiki_control::meta;
+    use kontiki_model::meta;
     use serde_json::{Value, json};
 
     use super::*;

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::meta;
+use kontiki_model::meta;
 
 use super::policy::Signal;
 use crate::host::paths::{HOSTS_FILE, RootDir, pod_dir};

@@ -8,8 +8,8 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use kontiki_control::proxy::{Protocol, ServiceAddr};
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::proxy::{Protocol, ServiceAddr};
 
 use super::netfilter::{Netfilter, attributes, find_attribute};
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::{Kind, meta};
+use kontiki_model::{Kind, meta};
 use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 use kontiki_proto::cri::{AuthConfig, Image, PodSandboxConfig};
 use tokio::sync::{Semaphore, SemaphorePermit};
 

@@ -7,7 +7,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 use kontiki_proto::cri::AuthConfig;
 use serde_json::Value;
 

@@ -9,9 +9,9 @@ use anyhow::Result;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::BoxFuture;
 use kontiki_client::api::Client;
-use kontiki_control::cluster_network::Backend;
-use kontiki_control::{Kind, meta};
 use kontiki_machinery::cidr::IpNet;
+use kontiki_model::cluster_network::Backend;
+use kontiki_model::{Kind, meta};
 use tokio::sync::watch;
 
 use super::peers::{self, Peers};

@@ -8,9 +8,10 @@
 //! rules.
 
 use kontiki_base::env::Env;
-use kontiki_control::cluster_network::cidr_of_family;
-use kontiki_control::proxy::syntax::{self, Syntax};
 use kontiki_machinery::cidr::{IpFamily, IpNet};
+use kontiki_model::cluster_network::cidr_of_family;
+use kontiki_model::proxy::syntax;
+use kontiki_model::proxy::syntax::Syntax;
 
 use crate::host::command::{CommandError, iptables, run, run_if_installed};
 use crate::host::netfilter::Canary;

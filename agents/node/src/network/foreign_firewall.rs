@@ -2,8 +2,8 @@
 //! must pass every table, and their owners replace them on each reload.
 
 use anyhow::{Context as _, Result};
-use kontiki_control::proxy::syntax::Syntax;
 use kontiki_machinery::cidr::{IpFamily, IpNet};
+use kontiki_model::proxy::syntax::Syntax;
 use serde::Deserialize;
 
 use crate::host::command::run;

@@ -31,7 +31,7 @@ use controller::{Controller, PodLister, RETRY_DELAY};
 pub use foreign_firewall::{BlockingFirewall, find_blocking_firewalls};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 pub use problems::NetworkProblems;
 pub(crate) use problems::Source;
 pub use routes::ROUTE_PROTOCOL;

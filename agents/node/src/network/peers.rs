@@ -5,17 +5,16 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
 use kontiki_client::api::Object;
-use kontiki_control::cluster_network::Backend;
-use kontiki_control::controllers::node::ipam::pod_cidrs;
-use kontiki_control::meta;
 use kontiki_machinery::cidr::{IpFamily, IpNet};
+use kontiki_model::cluster_network::{Backend, pod_cidrs};
+use kontiki_model::meta;
 use serde::{Deserialize, Serialize};
 
 use crate::api::reflector::ReflectorEvent;
 
 /// The Node annotation in which an agent publishes its [`Advertised`] settings. Only nodes that
 /// have it answer probes.
-pub(super) const ANNOTATION: &str = kontiki_control::feed::POD_NETWORK_ANNOTATION;
+pub(super) const ANNOTATION: &str = kontiki_model::feed::POD_NETWORK_ANNOTATION;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Advertised {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail};
-use kontiki_control::cluster_network::Backend;
 use kontiki_machinery::cidr::{IpFamily, IpNet};
+use kontiki_model::cluster_network::Backend;
 
 use super::peers::{Peer, Peers};
 use super::vxlan::{self, Vtep};

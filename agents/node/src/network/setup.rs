@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
-use kontiki_control::Kind;
-use kontiki_control::cluster_network::Backend;
-use kontiki_control::plan::PatchType;
 use kontiki_machinery::cidr::{IpFamily, IpNet};
+use kontiki_model::Kind;
+use kontiki_model::cluster_network::Backend;
+use kontiki_model::plan::PatchType;
 use serde_json::json;
 
 use super::cni_config::{self, CONFLIST_FILE, CniFiles};

@@ -1,4 +1,4 @@
-//! The node's side of [fenced failover](kontiki_control::failover): renews a pod's lease, and with
+//! The node's side of [fenced failover](kontiki_model::failover): renews a pod's lease, and with
 //! each renewal extends the deadline at which the [`watchdog`] kills the pod.
 //!
 //! The pod is killed without any action by the agent, so fencing also works if the agent has died.
@@ -12,9 +12,9 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, mutant};
 use kontiki_client::api::Scope;
 use kontiki_client::{AbortOnDrop, ApiError};
-use kontiki_control::failover::{self, FailoverLease};
-use kontiki_control::plan::PatchType;
-use kontiki_control::{Kind, meta};
+use kontiki_model::failover::FailoverLease;
+use kontiki_model::plan::PatchType;
+use kontiki_model::{Kind, failover, meta};
 use serde_json::json;
 use tokio::sync::watch;
 

@@ -36,7 +36,7 @@ const MOUNTS: HandledBy = File("agents/node/src/volumes/mounts.rs");
 const PROBE: HandledBy = File("agents/node/src/pod/lifecycle/probe.rs");
 const POLICY: HandledBy = File("agents/node/src/pod/lifecycle/restart_policy.rs");
 const RESOURCES: HandledBy = File("agents/node/src/pod_spec/resources.rs");
-const SCHEDULE: HandledBy = File("agents/control/src/pending.rs");
+const SCHEDULE: HandledBy = File("agents/model/src/pending.rs");
 const FILTER: HandledBy = File("agents/control/src/scheduler/filter.rs");
 const DROPPED: HandledBy = File("apiserver/registry/src/disabled_fields.rs");
 const ADMIT: HandledBy = File("apiserver/registry/src/admission/pod.rs");
@@ -61,8 +61,8 @@ const POD_SPEC: &[(&str, HandledBy)] = &[
     ("hostnameOverride", CONFIG),
     ("imagePullSecrets", File("agents/node/src/images/pull.rs")),
     ("initContainers", DECIDE),
-    ("nodeName", File("agents/control/src/meta.rs")),
-    ("nodeSelector", File("agents/control/src/node_affinity.rs")),
+    ("nodeName", File("agents/model/src/meta.rs")),
+    ("nodeSelector", File("agents/model/src/node_affinity.rs")),
     ("os", File("agents/node/src/pod/lifecycle/admission.rs")),
     ("overhead", CONFIG),
     ("preemptionPolicy", File("apiserver/registry/src/admission/priority.rs")),

@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
-use kontiki_control::failover::MAX_LEASE_DURATION;
+use kontiki_model::failover::MAX_LEASE_DURATION;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 

@@ -1,7 +1,7 @@
 //! The IP addresses of a pod.
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::proxy::cidr::parse_legacy_address;
+use kontiki_model::proxy::cidr::parse_legacy_address;
 
 use super::accessors::spec;
 

@@ -71,7 +71,7 @@ pub fn resource_value(
     divisor: &str,
     downward: &DownwardApiContext,
 ) -> Option<String> {
-    use kontiki_control::quantity;
+    use kontiki_model::quantity;
     let (bound, name) = resource.split_once('.')?;
     let is_cpu = name == "cpu";
     if !matches!(name, "cpu" | "memory" | "ephemeral-storage") && !name.starts_with("hugepages-") {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use kontiki_control::quantity;
-use kontiki_control::scheduler::resources::{Resources, limits, requests};
+use kontiki_model::quantity;
+use kontiki_model::resources::{Resources, limits, requests};
 
 use super::accessors::{containers, init_containers, is_sidecar, spec};
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
-use kontiki_control::Kind;
-use kontiki_control::proxy::reserved::{PROXY_HEALTH_PORT, cluster_port};
-use kontiki_control::proxy::{Protocol, Proxy, ServiceAddr, ServiceRef};
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::Kind;
+use kontiki_model::proxy::reserved::{PROXY_HEALTH_PORT, cluster_port};
+use kontiki_model::proxy::{Protocol, Proxy, ServiceAddr, ServiceRef};
 
 use super::host::HostScanner;
 use super::service_cache::ServiceCache;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 use kontiki_base::env::{Env, MonoTime, WallMs};
-use kontiki_control::proxy::reserved::{DEFAULT_PROXY_METRICS_ADDRESS, PROXY_HEALTH_PORT};
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::proxy::reserved::{DEFAULT_PROXY_METRICS_ADDRESS, PROXY_HEALTH_PORT};
 use serde_json::{Value, json};
 
 use super::http_server::{Handler, Reply, immediate, json_reply, listen, text_reply};

@@ -10,15 +10,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
-use kontiki_control::proxy::reserved::CLUSTER_PORTS;
-use kontiki_control::proxy::{Protocol, ServiceAddr};
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::proxy::cidr::is_special;
+use kontiki_model::proxy::reserved::CLUSTER_PORTS;
+use kontiki_model::proxy::{Protocol, ServiceAddr};
 use tokio::sync::watch;
 
 use super::sockets::{self, Listeners};
 use crate::config::NodeConfig;
 use crate::host::blocking;
-use kontiki_control::proxy::cidr::is_special;
 
 /// How often the host's sockets and addresses are read.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);

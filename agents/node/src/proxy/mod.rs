@@ -1,7 +1,7 @@
 //! The node's Service proxy (kube-proxy in nftables mode) and NetworkPolicy enforcement.
 //!
 //! Both are implemented purely as nftables rules, so they keep working while the agent or all
-//! servers are down. [`kontiki_control::proxy`] generates the rules. This module reads the
+//! servers are down. [`kontiki_model::proxy`] generates the rules. This module reads the
 //! node feed, applies the rules, deletes stale conntrack entries, answers load balancer health
 //! checks, and detects conflicts with the ports of the host and the cluster.
 //!
@@ -31,8 +31,8 @@ use futures::future::join_all;
 use healthz::ProxyHealth;
 use host::HostScanner;
 use kontiki_client::api::Client;
-use kontiki_control::Kind;
-use kontiki_control::proxy::NodeNetwork;
+use kontiki_model::Kind;
+use kontiki_model::proxy::NodeNetwork;
 use nftables::RuleSource as _;
 pub(crate) use nftables::RuleSyncErrors;
 use service_cache::{ServiceCache, WatchedKind};

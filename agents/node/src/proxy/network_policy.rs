@@ -3,10 +3,10 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use kontiki_control::feed::{apply_policy_record, is_policy_topic};
-use kontiki_control::proxy::policies::TABLE;
-use kontiki_control::proxy::{Policies, Update};
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::feed::{apply_policy_record, is_policy_topic};
+use kontiki_model::proxy::policies::TABLE;
+use kontiki_model::proxy::{Policies, Update};
 use tokio::sync::Notify;
 
 use super::nftables::{self, RuleSource};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki_control::proxy::{Update, policies, rules, syntax};
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::proxy::{Update, policies, rules, syntax};
 use tokio::sync::{Notify, watch};
 
 use crate::config::NodeConfig;

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_control::cluster_network::{Backend, cidr_of_family};
-use kontiki_control::proxy::NodeNetwork;
 use kontiki_machinery::cidr::{self, IpFamily, IpNet};
+use kontiki_model::cluster_network::{Backend, cidr_of_family};
+use kontiki_model::proxy::NodeNetwork;
 use serde_json::Value;
 use tokio::sync::watch;
 

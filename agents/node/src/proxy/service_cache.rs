@@ -9,9 +9,9 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::{Object, key_of};
 use kontiki_client::error::ApiError;
-use kontiki_control::proxy::rules::TABLE;
-use kontiki_control::proxy::{NodeNetwork, Proxy, Update};
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::proxy::rules::TABLE;
+use kontiki_model::proxy::{NodeNetwork, Proxy, Update};
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
 

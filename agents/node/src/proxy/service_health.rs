@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kontiki_client::AbortOnDrop;
-use kontiki_control::proxy::HealthCheck;
+use kontiki_model::proxy::HealthCheck;
 use tokio::sync::watch;
 
 use super::healthz::ProxyHealth;

@@ -6,7 +6,7 @@ use std::io::{self, BufRead as _, BufReader};
 use std::net::IpAddr;
 use std::path::Path;
 
-use kontiki_control::proxy::{Protocol, ServiceAddr};
+use kontiki_model::proxy::{Protocol, ServiceAddr};
 
 /// Socket states in `/proc/net`: a listening TCP socket, and an unconnected UDP socket.
 const TCP_LISTEN: &str = "0A";

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use anyhow::Context as _;
 use http::{HeaderMap, Response, StatusCode, header};
 use kontiki_base::metrics::Format;
-use kontiki_control::meta;
+use kontiki_model::meta;
 use kontiki_proto::csi::VolumeUsage;
 use kontiki_proto::csi::volume_usage::Unit;
 use prometheus_client::collector::Collector;

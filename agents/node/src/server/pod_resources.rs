@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::meta;
+use kontiki_model::meta;
 use kontiki_proto::pod_resources as wire;
 use kontiki_proto::pod_resources::pod_resources_lister_server::{
     PodResourcesLister, PodResourcesListerServer,

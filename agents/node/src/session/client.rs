@@ -425,7 +425,7 @@ fn node_for_hello(node: &[u8], conditions: &[u8], deleted_by: Option<WallMs>) ->
     };
     object["status"]["conditions"] = conditions;
     if let Some(time) = deleted_by {
-        object["metadata"]["deletionTimestamp"] = kontiki_control::meta::rfc3339(time).into();
+        object["metadata"]["deletionTimestamp"] = kontiki_model::meta::rfc3339(time).into();
     }
     object.to_string().into_bytes()
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::NodeSpec;
 use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_base::local_storage;
-use kontiki_control::controllers::storage::attach_detach;
-use kontiki_control::scheduler::resources::Resources;
+use kontiki_model::attachment;
+use kontiki_model::resources::Resources;
 use kontiki_proto::node as pb;
 use serde_json::{Value, json};
 
@@ -457,8 +457,8 @@ pub fn build_node(
     };
     let annotations = json!({
         local_storage::DIRECTORY_ANNOTATION: volumes,
-        attach_detach::MANAGED_ATTACH_ANNOTATION: "true",
-        attach_detach::UPSTREAM_NAMES_ANNOTATION: "true",
+        attachment::MANAGED_ATTACH_ANNOTATION: "true",
+        attachment::UPSTREAM_NAMES_ANNOTATION: "true",
     });
     let allocatable = machine.allocatable();
     let mut capacity = allocatable.clone();

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{anyhow, bail};
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
-use kontiki_control::quantity;
+use kontiki_model::quantity;
 use nix::mount::MsFlags;
 
 use super::tmpfs;

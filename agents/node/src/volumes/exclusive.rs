@@ -8,8 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
-use kontiki_control::controllers::storage::pv_helpers;
-use kontiki_control::meta;
+use kontiki_model::{meta, pv_helpers};
 
 use super::paths::links_dir;
 use super::{csi, link};

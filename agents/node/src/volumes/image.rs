@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Pod, Volume};
-use kontiki_control::meta;
+use kontiki_model::meta;
 use kontiki_proto::snapshots::Mount;
 use nix::mount::MsFlags;
 use tokio::sync::Mutex;

@@ -13,9 +13,8 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, local_storage};
 use kontiki_client::api::Client;
 use kontiki_client::error::ApiError;
-use kontiki_control::controllers::finalizers;
-use kontiki_control::plan::PatchType;
-use kontiki_control::{Kind, meta};
+use kontiki_model::plan::PatchType;
+use kontiki_model::{Kind, finalizers, meta};
 use serde_json::{Value, json};
 
 use super::paths::{clean_relative_path, links_dir};

@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use kontiki_base::local_storage;
-use kontiki_control::controllers::storage::pv_helpers;
-use kontiki_control::meta;
+use kontiki_model::{meta, pv_helpers};
 use serde::{Deserialize, Serialize};
 
 use super::paths::{LOCAL_VOLUMES_DIR, clean_relative_path, plugin_dir};

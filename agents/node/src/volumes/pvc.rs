@@ -12,9 +12,7 @@ use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use kontiki_base::local_storage;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::controllers::finalizers;
-use kontiki_control::controllers::storage::{matching, pv_helpers, pvc_protection};
-use kontiki_control::{Kind, meta};
+use kontiki_model::{Kind, finalizers, meta, pv_helpers};
 use serde::de::DeserializeOwned;
 
 use super::link::{self, LinkInfo};
@@ -271,7 +269,7 @@ async fn bound_pv(
         );
     }
     if meta::is_deleting(&pvc.metadata)
-        && !finalizers::contains(&pvc.metadata, pvc_protection::FINALIZER)
+        && !finalizers::contains(&pvc.metadata, pv_helpers::PVC_PROTECTION_FINALIZER)
     {
         bail!("PVC {key} is being deleted");
     }
@@ -296,7 +294,7 @@ async fn bound_pv(
         &ObjectKey::new("", meta::node_name(pod)),
     )
     .await?;
-    if !matching::is_accessible_from(&node, &pv) {
+    if !pv_helpers::is_accessible_from(&node, &pv) {
         bail!(
             "the node affinity of PV {} does not match this node",
             meta::name(&pv.metadata)
@@ -312,7 +310,7 @@ async fn get_object<T: DeserializeOwned>(
 ) -> anyhow::Result<T> {
     let object: Option<Arc<serde_json::Value>> = objects.get(kind, key).await?;
     let object = object.with_context(|| format!("{} {key} not found", kind.name()))?;
-    kontiki_control::decode::from_value(&object).with_context(|| format!("{} {key}", kind.name()))
+    kontiki_model::decode::from_value(&object).with_context(|| format!("{} {key}", kind.name()))
 }
 
 /// Returns the path of a `local` or `hostPath` PV on this node, after checking or creating it.

@@ -9,9 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kontiki_base::local_storage;
 use kontiki_client::api::{Object, Scope};
-use kontiki_control::controllers::finalizers;
-use kontiki_control::controllers::storage::pv_protection;
-use kontiki_control::{Kind, meta};
+use kontiki_model::{Kind, finalizers, meta, pv_helpers};
 use tokio::sync::Notify;
 
 use super::context::VolumeContext;
@@ -43,7 +41,8 @@ impl ReclaimQueue {
                 let metadata = &volume.metadata;
                 // While the PV protection finalizer is present, a PVC may still be bound to the
                 // volume.
-                let is_protected = finalizers::contains(metadata, pv_protection::FINALIZER);
+                let is_protected =
+                    finalizers::contains(metadata, pv_helpers::PV_PROTECTION_FINALIZER);
                 let has_data = finalizers::contains(metadata, local_storage::DATA_FINALIZER);
                 let name = meta::name(metadata).to_owned();
                 if has_data && !(meta::is_deleting(metadata) && is_protected) {

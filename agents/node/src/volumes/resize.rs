@@ -8,9 +8,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
-use kontiki_control::controllers::storage::{expansion, pv_helpers};
-use kontiki_control::plan::PatchType;
-use kontiki_control::{Kind, meta, quantity};
+use kontiki_model::plan::PatchType;
+use kontiki_model::{Kind, meta, pv_helpers, quantity};
 use serde_json::{Value, json};
 
 use super::context::VolumeContext;
@@ -108,7 +107,7 @@ fn status_patch(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Opt
     is_done.then(|| {
         json!({
             "metadata": meta::optimistic_lock(&claim.metadata),
-            "status": expansion::resize_finished_status(&meta::to_json(volume)["spec"]["capacity"]),
+            "status": pv_helpers::resize_finished_status(&meta::to_json(volume)["spec"]["capacity"]),
         })
     })
 }

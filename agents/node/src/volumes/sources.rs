@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
     DownwardAPIVolumeFile, KeyToPath, Pod, PodCertificateProjection, Volume, VolumeProjection,
 };
 use kontiki_base::object::ObjectKey;
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 use serde_json::Value;
 
 use super::atomic_writer::{FileEntry, Files};

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::meta;
+use kontiki_model::meta;
 use kontiki_proto::csi::VolumeUsage;
 use kontiki_proto::csi::volume_usage::Unit;
 

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
 use kontiki_base::object::ObjectKey;
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 use serde_json::{Value, json};
 
 use crate::api::object_cache::ObjectCache;

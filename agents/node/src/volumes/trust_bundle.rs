@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, bail};
 use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::{Kind, selector};
+use kontiki_model::{Kind, selector};
 use serde_json::Value;
 
 use crate::api::object_cache::ObjectCache;

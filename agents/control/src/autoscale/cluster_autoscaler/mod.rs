@@ -12,6 +12,6 @@ mod scale_up;
 mod simulator;
 
 pub use k8s_openapi::api::core::v1::Node;
-pub use node_group::{Instance, NodeGroup, Settings, TO_BE_DELETED_TAINT};
+pub use node_group::{Instance, NodeGroup, Settings};
 pub use planner::{Iteration, Planner, Step};
 pub use simulator::{ClusterSimulator, needs_scale_up};

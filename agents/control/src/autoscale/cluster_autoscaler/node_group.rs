@@ -10,9 +10,7 @@ use kontiki_base::env::WallMs;
 use super::readiness::{is_ready, is_starting, is_transient_taint};
 use crate::meta;
 use crate::scheduler::Snapshot;
-
-/// The taint on a node that is being drained. A new leader uses it to find scale-downs in progress.
-pub const TO_BE_DELETED_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
+use crate::taint::TO_BE_DELETED_TAINT;
 
 /// Autoscaling options. They correspond to the upstream cluster autoscaler's flags and have the
 /// same defaults.

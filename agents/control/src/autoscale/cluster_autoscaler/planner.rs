@@ -11,12 +11,13 @@ use kontiki_base::env::MonoTime;
 use kontiki_base::limits;
 
 use super::backoff::GroupBackoffs;
-use super::node_group::{self, GroupMembers, NodeGroup, TO_BE_DELETED_TAINT, has_taint};
+use super::node_group::{GroupMembers, NodeGroup, has_taint};
 use super::readiness::{is_ready, is_unreachable};
-use super::scale_down;
 use super::scale_up::{self, ScaleUp};
 use super::simulator::{ClusterSimulator, is_daemon_or_mirror_pod};
+use super::{node_group, scale_down};
 use crate::meta;
+use crate::taint::TO_BE_DELETED_TAINT;
 
 /// The scale-down of a node is cancelled if the node is not empty after this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_mins(10);

@@ -15,9 +15,9 @@ use super::resource_claim;
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
-use crate::controllers::storage::pv_helpers::{event_action, patch_status};
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, Plan, Precondition};
+use crate::pv_helpers::{event_action, patch_status};
 use crate::{meta, name};
 
 pub const CONTROLLER: Controller = Controller {

@@ -11,11 +11,10 @@ use kontiki_base::{Uid, mutant};
 use super::resource_claim::{self, FINALIZER};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
-use crate::controllers::finalizers;
 use crate::controllers::input::Input;
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::{Plan, Precondition};
+use crate::{finalizers, meta};
 
 pub const CONTROLLER: Controller = Controller {
     name: "resource-claim-release-controller",

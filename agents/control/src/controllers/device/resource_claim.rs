@@ -6,14 +6,13 @@ use k8s_openapi::api::resource::v1::{
 };
 use serde_json::{Value, json};
 
-use crate::controllers::finalizers;
 pub use crate::dra::claims::{
     allocation, claim_key, claim_keys, consumers, is_needed, is_reserved_for, needed_claims,
     pod_claims,
 };
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::{Action, PatchType, Precondition};
+use crate::{finalizers, meta};
 
 /// The finalizer that protects a claim while it is allocated.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";

@@ -12,12 +12,12 @@ use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::controllers::pods::{conditions_with, status_patch};
-use crate::controllers::storage::pv_helpers::event_action;
 use crate::dra::claims::{claim_keys, consumers, is_reserved_for};
 use crate::dra::taints::EVICTION_REASON;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan};
+use crate::pv_helpers::event_action;
 
 pub const CONTROLLER: Controller = Controller {
     name: "device-taint-eviction-controller",

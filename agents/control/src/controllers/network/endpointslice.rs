@@ -23,10 +23,11 @@ use super::slices::{
     MANAGED_BY_LABEL, Ports, SERVICE_NAME_LABEL, SliceNameGenerator, delete, enqueue_service,
     has_wrong_owner, managed_slices, ports_of, skip_creates_during_deletion, to_endpoint_ports,
 };
-use super::trigger_time::{TRIGGER_TIME_ANNOTATION, last_change_trigger_time};
+use super::trigger_time::last_change_trigger_time;
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
+use crate::feed::TRIGGER_TIME_ANNOTATION;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
 use crate::plan::{Action, Plan};

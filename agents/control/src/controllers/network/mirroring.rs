@@ -28,7 +28,7 @@ const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Annotations that describe the Endpoints object itself and are not copied to slices.
 const EXCLUDED_ANNOTATIONS: &[&str] = &[
-    super::trigger_time::TRIGGER_TIME_ANNOTATION,
+    crate::feed::TRIGGER_TIME_ANNOTATION,
     "kubectl.kubernetes.io/last-applied-configuration",
 ];
 /// Addresses beyond this number are not mirrored. Subsets with the same ports count as one.

@@ -14,9 +14,6 @@ use kontiki_base::env::WallMs;
 use super::backends::address;
 use crate::meta;
 
-/// The annotation that holds the time, in RFC 3339 format.
-pub const TRIGGER_TIME_ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigger-time";
-
 /// Returns the Service's creation time if it has no slices yet, and otherwise the earliest change
 /// of a pod's readiness that the slices do not show. Other changes have no known time.
 pub(super) fn last_change_trigger_time<'a>(

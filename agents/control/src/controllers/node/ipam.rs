@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use kontiki_machinery::cidr::{self, IpFamily, IpNet};
 use serde_json::json;
 
+use crate::cluster_network::pod_cidrs;
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
@@ -40,18 +41,6 @@ fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
     if !state.nodes.is_empty() {
         enqueue.singleton();
     }
-}
-
-/// Returns a node's pod CIDRs, the primary family first.
-pub fn pod_cidrs(node: &Node) -> Vec<IpNet> {
-    let Some(spec) = &node.spec else {
-        return Vec::new();
-    };
-    let listed = spec.pod_cidrs.as_deref().filter(|list| !list.is_empty());
-    let texts = listed.unwrap_or(spec.pod_cidr.as_slice()).iter();
-    texts
-        .filter_map(|text| Some(cidr::parse(text).ok()?.trunc()))
-        .collect()
 }
 
 /// Reconciles all nodes.

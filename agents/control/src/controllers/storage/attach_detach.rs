@@ -16,14 +16,13 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
-use kontiki_machinery::hash::fnv64;
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
+use sha2::Digest as _;
 
 use super::pod_pvcs;
-use super::pv_helpers::{
-    claim_ref, claim_ref_key, csi_source, event_action, is_bound, is_reserved_for,
-    patch_if_unchanged, volume_name,
+use crate::attachment::{
+    DETACH_REQUESTED_ANNOTATION, MANAGED_ATTACH_ANNOTATION, UPSTREAM_NAMES_ANNOTATION,
+    attachment_name, kubelet_attachment_name, unique_volume_name,
 };
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
@@ -32,6 +31,10 @@ use crate::failover::FailoverLease;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, PatchType, Plan};
+use crate::pv_helpers::{
+    claim_ref, claim_ref_key, csi_source, event_action, is_bound, is_reserved_for,
+    patch_if_unchanged, volume_name,
+};
 use crate::taint::OUT_OF_SERVICE;
 
 /// Reconciles volumes, identified by driver and handle, because several PVs can refer to the same
@@ -61,23 +64,9 @@ const UNREQUIRED_ATTACHMENT_MIN_AGE_MS: i64 = 60_000;
 /// How long a node that is not ready may hold a volume that no pod needs.
 const FORCE_DETACH_TIMEOUT_MS: i64 = 360_000;
 
-/// Node annotation: the node agent lists its volumes in `status.volumesInUse`, and unmounts the
-/// volumes of terminated pods.
-pub const MANAGED_ATTACH_ANNOTATION: &str =
-    "volumes.kubernetes.io/controller-managed-attach-detach";
-/// Node annotation: the node agent also finds VolumeAttachments by [`kubelet_attachment_name`].
-pub const UPSTREAM_NAMES_ANNOTATION: &str = "csi.kontiki.dev/upstream-attachment-names";
 /// VolumeAttachment annotation: every pod that uses the volume has a failover lease. The node stops
 /// such pods when it is partitioned, so their objects outlive their containers.
 const FENCED_ANNOTATION: &str = "csi.kontiki.dev/fenced";
-/// VolumeAttachment annotation: when the detach was requested, in RFC 3339 format. The node agent
-/// begins no mount while it is set, and [`FORCE_DETACH_TIMEOUT_MS`] counts from it.
-pub const DETACH_REQUESTED_ANNOTATION: &str = "csi.kontiki.dev/detach-requested-at";
-
-/// Returns the name of a volume in a node's `status.volumesInUse`.
-pub fn unique_volume_name(driver: &str, handle: &str) -> String {
-    format!("kubernetes.io/csi/{driver}^{handle}")
-}
 
 /// Returns the node's `status.volumesAttached`.
 pub(super) fn listed_volumes(node: &Node) -> &[AttachedVolume] {
@@ -115,21 +104,6 @@ fn is_out_of_service(node: &Node) -> bool {
         .iter()
         .flat_map(|s| s.taints.iter().flatten())
         .any(|taint| taint.key == OUT_OF_SERVICE)
-}
-
-/// Returns the name under which agents without [`UPSTREAM_NAMES_ANNOTATION`] look for a
-/// VolumeAttachment.
-pub fn attachment_name(volume_handle: &str, driver: &str, node: &str) -> String {
-    let hash = |salt: &str| fnv64([salt, volume_handle, driver, node].join("\0").as_bytes());
-    format!("csi-{:016x}{:016x}", hash("a"), hash("b"))
-}
-
-/// Returns the name under which upstream's kubelet and CSI drivers look for a VolumeAttachment.
-pub fn kubelet_attachment_name(volume_handle: &str, driver: &str, node: &str) -> String {
-    format!(
-        "csi-{:x}",
-        Sha256::digest([volume_handle, driver, node].concat())
-    )
 }
 
 /// Returns whether this controller or upstream's created the attachment, judging by its name. Other

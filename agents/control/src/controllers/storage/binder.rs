@@ -13,17 +13,17 @@ use kontiki_base::object::ObjectKey;
 use serde_json::{Value, json};
 
 use super::matching::{self, MatchScope};
-use super::pv_helpers::{
-    self, BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, claim_ref, claim_ref_key,
-    class_of_pv, class_of_pvc, event_action, is_reserved_for, patch_if_unchanged, volume_name,
-};
 use super::{pod_pvcs, provision};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, Plan, Precondition};
-use crate::{meta, quantity};
+use crate::pv_helpers::{
+    BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, claim_ref, claim_ref_key, class_of_pv,
+    class_of_pvc, event_action, is_reserved_for, patch_if_unchanged, volume_name,
+};
+use crate::{meta, pv_helpers, quantity};
 
 /// PV annotation: the size of the file system, while no node has finished an expansion.
 const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";

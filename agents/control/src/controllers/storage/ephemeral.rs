@@ -9,13 +9,13 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
-use super::pv_helpers::event_action;
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan, Precondition};
+use crate::pv_helpers::event_action;
 
 pub const CONTROLLER: Controller = Controller {
     name: "ephemeral-volume-controller",

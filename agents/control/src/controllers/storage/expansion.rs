@@ -5,21 +5,20 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kontiki_base::local_storage;
 use kontiki_base::object::ObjectKey;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::pv_helpers::{
-    self, PROVISIONED_BY, event_action, patch_if_unchanged, pv_capacity_bytes, pvc_request_bytes,
-    volume_name,
-};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::plan::{EventType, Plan};
-use crate::{meta, quantity};
+use crate::pv_helpers::{
+    PROVISIONED_BY, event_action, patch_if_unchanged, pv_capacity_bytes, pvc_request_bytes,
+    volume_name,
+};
+use crate::{meta, pv_helpers, quantity};
 
 pub const CONTROLLER: Controller = Controller {
     name: "persistentvolume-expander-controller",
@@ -28,23 +27,6 @@ pub const CONTROLLER: Controller = Controller {
     enqueue_all,
     min_interval: Duration::ZERO,
 };
-
-/// PVC condition: the driver's controller service has expanded the volume, and the node must still
-/// resize the file system.
-pub const FILE_SYSTEM_RESIZE_PENDING: &str = "FileSystemResizePending";
-
-/// Returns whether the PVC has the condition [`FILE_SYSTEM_RESIZE_PENDING`].
-pub fn is_node_resize_pending(pvc: &PersistentVolumeClaim) -> bool {
-    pvc.status
-        .iter()
-        .flat_map(|s| s.conditions.iter().flatten())
-        .any(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING && c.status == "True")
-}
-
-/// Returns the PVC status patch that records a finished expansion.
-pub fn resize_finished_status(capacity: &Value) -> Value {
-    json!({ "capacity": capacity, "conditions": null, "allocatedResourceStatuses": null })
-}
 
 fn on_change(_: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     if let Delta::PersistentVolumeClaim(OldNew { new: Some(pvc), .. }) = delta

@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use super::pv_helpers::{
-    claim_ref, class_of_pv, class_of_pvc, is_block, is_reserved_for, pv_capacity_bytes,
-    pvc_request_bytes,
+use crate::pv_helpers::{
+    claim_ref, class_of_pv, class_of_pvc, is_accessible_from, is_block, is_reserved_for,
+    pv_capacity_bytes, pvc_request_bytes,
 };
 use crate::{meta, selector};
 
@@ -67,15 +67,6 @@ pub fn find_mismatch(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> Opti
     } else {
         None
     }
-}
-
-/// Returns whether the node satisfies the PV's node affinity.
-pub fn is_accessible_from(node: &Node, pv: &PersistentVolume) -> bool {
-    let affinity = pv
-        .spec
-        .as_ref()
-        .and_then(|s| s.node_affinity.as_ref()?.required.as_ref());
-    affinity.is_none_or(|required| selector::matches_node_selector(required, node))
 }
 
 /// Returns whether the node satisfies the StorageClass's `allowedTopologies`.

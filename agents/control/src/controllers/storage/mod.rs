@@ -12,7 +12,7 @@
 //! - [`ephemeral`]: creates the PVCs of generic ephemeral volumes.
 //! - [`pvc_protection`], [`pv_protection`], [`vac_protection`]: delay the deletion of objects that
 //!   are in use.
-//! - [`pod_pvcs`], [`pv_helpers`]: helpers shared with the scheduler and the node agent.
+//! - [`pod_pvcs`]: helpers shared with the scheduler.
 
 pub mod attach_detach;
 pub mod binder;
@@ -21,7 +21,6 @@ pub mod expansion;
 pub mod matching;
 pub mod pod_pvcs;
 pub mod provision;
-pub mod pv_helpers;
 pub mod pv_protection;
 pub mod pvc_protection;
 pub mod reclaim;

@@ -9,14 +9,14 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kontiki_base::{Code, local_storage};
 use serde_json::{Value, json};
 
-use super::pv_helpers::{
-    PROVISIONED_BY, SELECTED_NODE, STORAGE_PROVISIONER, event_action, patch_if_unchanged,
-};
 use crate::cluster_state::{ClusterState, attributes_classes};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan, Precondition, Verb};
+use crate::pv_helpers::{
+    PROVISIONED_BY, SELECTED_NODE, STORAGE_PROVISIONER, event_action, patch_if_unchanged,
+};
 
 /// The provisioner of StorageClasses whose PVs are created manually.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";

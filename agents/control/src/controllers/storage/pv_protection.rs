@@ -5,14 +5,11 @@ use std::time::Duration;
 
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
-use crate::controllers::finalizers;
 use crate::controllers::input::Input;
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::Plan;
-
-/// The finalizer that admission adds to every PV.
-pub const FINALIZER: &str = "kubernetes.io/pv-protection";
+use crate::pv_helpers::PV_PROTECTION_FINALIZER;
+use crate::{finalizers, meta};
 
 pub const CONTROLLER: Controller = Controller {
     name: "persistentvolume-protection-controller",
@@ -41,17 +38,17 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let is_bound = pv.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Bound");
     match (
         meta::is_deleting(&pv.metadata),
-        finalizers::contains(&pv.metadata, FINALIZER),
+        finalizers::contains(&pv.metadata, PV_PROTECTION_FINALIZER),
     ) {
         (false, false) => plan.push(finalizers::add(
             Kind::PersistentVolume,
             &pv.metadata,
-            FINALIZER,
+            PV_PROTECTION_FINALIZER,
         )),
         (true, true) if !is_bound => plan.push(finalizers::remove(
             Kind::PersistentVolume,
             &pv.metadata,
-            FINALIZER,
+            PV_PROTECTION_FINALIZER,
             Vec::new(),
         )),
         _ => {}

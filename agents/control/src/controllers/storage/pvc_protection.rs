@@ -6,14 +6,11 @@ use std::time::Duration;
 use super::pod_pvcs;
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
-use crate::controllers::finalizers;
 use crate::controllers::input::Input;
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::{Plan, Precondition};
-
-/// The finalizer that admission adds to every PVC.
-pub const FINALIZER: &str = "kubernetes.io/pvc-protection";
+use crate::pv_helpers::PVC_PROTECTION_FINALIZER;
+use crate::{finalizers, meta};
 
 pub const CONTROLLER: Controller = Controller {
     name: "persistentvolumeclaim-protection-controller",
@@ -66,12 +63,12 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     };
     match (
         meta::is_deleting(&pvc.metadata),
-        finalizers::contains(&pvc.metadata, FINALIZER),
+        finalizers::contains(&pvc.metadata, PVC_PROTECTION_FINALIZER),
     ) {
         (false, false) => plan.push(finalizers::add(
             Kind::PersistentVolumeClaim,
             &pvc.metadata,
-            FINALIZER,
+            PVC_PROTECTION_FINALIZER,
         )),
         (true, true) => {
             let owner = meta::controller_uid(&pvc.metadata);
@@ -88,7 +85,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                 plan.push(finalizers::remove(
                     Kind::PersistentVolumeClaim,
                     &pvc.metadata,
-                    FINALIZER,
+                    PVC_PROTECTION_FINALIZER,
                     preconditions,
                 ));
             }

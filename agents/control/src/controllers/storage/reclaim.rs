@@ -9,18 +9,17 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Uid, local_storage};
 use serde_json::{Value, json};
 
-use super::pv_helpers::{
+use super::matching;
+use crate::cluster_state::{ClusterState, Delta, OldNew};
+use crate::controllers::controller::{Controller, Enqueue};
+use crate::controllers::input::Input;
+use crate::kind::Kind;
+use crate::plan::{Action, EventType, Plan, Precondition};
+use crate::pv_helpers::{
     BOUND_BY_CONTROLLER, PROVISIONED_BY, claim_ref, claim_ref_key, deleter, event_action,
     patch_if_unchanged, set_pv_phase, volume_name,
 };
-use super::{matching, pv_protection};
-use crate::cluster_state::{ClusterState, Delta, OldNew};
-use crate::controllers::controller::{Controller, Enqueue};
-use crate::controllers::finalizers;
-use crate::controllers::input::Input;
-use crate::kind::Kind;
-use crate::meta;
-use crate::plan::{Action, EventType, Plan, Precondition};
+use crate::{finalizers, meta, pv_helpers};
 
 pub const CONTROLLER: Controller = Controller {
     name: "persistentvolume-reclaimer-controller",
@@ -247,7 +246,7 @@ fn release_volume(
 fn remove_lost_data_finalizer(state: &ClusterState, pv: &PersistentVolume, plan: &mut Plan) {
     let pv_meta = &pv.metadata;
     let awaits_data_deletion = finalizers::contains(pv_meta, local_storage::DATA_FINALIZER)
-        && !finalizers::contains(pv_meta, pv_protection::FINALIZER);
+        && !finalizers::contains(pv_meta, pv_helpers::PV_PROTECTION_FINALIZER);
     let Some(label) = meta::label(pv_meta, local_storage::NODE_LABEL)
         .filter(|_| meta::is_deleting(pv_meta) && awaits_data_deletion)
     else {

@@ -7,11 +7,10 @@ use kontiki_base::object::ObjectKey;
 
 use crate::cluster_state::{ClusterState, Delta, OldNew, attributes_classes};
 use crate::controllers::controller::{Controller, Enqueue};
-use crate::controllers::finalizers;
 use crate::controllers::input::Input;
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::Plan;
+use crate::{finalizers, meta};
 
 /// The finalizer that admission adds to every VolumeAttributesClass.
 const FINALIZER: &str = "kubernetes.io/vac-protection";

@@ -12,17 +12,18 @@ use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
 use super::attach_detach::{
-    MANAGED_ATTACH_ANNOTATION, attachments_of_volume, attachments_on_node, csi_source_of_pv,
-    is_in_use, is_listed, listed_volumes, pods_needing_volume, unique_volume_name, volumes_in_use,
+    attachments_of_volume, attachments_on_node, csi_source_of_pv, is_in_use, is_listed,
+    listed_volumes, pods_needing_volume, volumes_in_use,
 };
 use super::pod_pvcs;
-use super::pv_helpers::{is_bound, patch_status, volume_name};
+use crate::attachment::{MANAGED_ATTACH_ANNOTATION, unique_volume_name};
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::Plan;
+use crate::pv_helpers::{is_bound, patch_status, volume_name};
 
 /// The start of the unique name of every CSI volume.
 const CSI_PREFIX: &str = "kubernetes.io/csi/";

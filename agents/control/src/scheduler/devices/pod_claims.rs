@@ -15,10 +15,10 @@ use super::requests::{NodeRequest, RequestError, claim_requests, request_alterna
 use super::search::{AllocationError, find_devices};
 use super::{allocation, binding};
 use crate::controllers::device::resource_claim::{self, MAX_CONSUMERS};
-use crate::controllers::storage::pv_helpers::patch_status;
 use crate::dra::extended_resources;
 use crate::kind::Kind;
 use crate::plan::{Action, Plan, Precondition};
+use crate::pv_helpers::patch_status;
 use crate::{meta, selector};
 
 /// The maximum length of a `firstAvailable` list.

@@ -7,7 +7,7 @@
 //! a `Reservation`.
 //!
 //! - `nodes`, `topology`, `images`: the nodes, with indexes of their labels and images.
-//! - `pods`, `host_port`: the assigned pods, and what they use on their nodes.
+//! - `pods`: the assigned pods, and what they use on their nodes.
 //! - `classes`: the number of pods with the same labels on each node, for affinity and spreading.
 //! - `node_match`: tolerations and node affinity, with results that similar pods share.
 //! - `cpu_memory`: amounts of CPU and memory.
@@ -15,7 +15,6 @@
 
 mod classes;
 mod cpu_memory;
-mod host_port;
 mod images;
 pub(super) mod node_match;
 mod nodes;
@@ -28,7 +27,6 @@ use std::sync::Arc;
 
 pub(super) use classes::{ClassIndex, ClassPods};
 pub(super) use cpu_memory::{CPU_MEMORY, CpuMemory, cpu_memory};
-pub use host_port::HostPort;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;

@@ -12,8 +12,8 @@ use kontiki_base::env::MonoTime;
 use kontiki_base::object::ObjectKey;
 
 use super::cpu_memory::{CpuMemory, cpu_memory};
-use super::host_port::HostPort;
 use super::slab::{Id, Interner, Slab};
+use crate::host_port::HostPort;
 use crate::meta;
 use crate::packed::PackedPod;
 use crate::resources::{Resources, requests_for_scoring, reserved_requests};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container, EnvVar, Pod};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::error::ApiError;
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 use serde_json::Value;
 
 use super::env_file;

@@ -15,28 +15,23 @@ pub mod security;
 pub mod settings;
 pub(crate) mod userns;
 
-use super::lifecycle::admission::normalize_sysctl;
-use super::lifecycle::container_hash;
-use super::lifecycle::grace_period_seconds;
-use crate::context::NodeSettings;
-use crate::logs::log_directory;
-use crate::pod_spec::containers;
-use crate::pod_spec::expansion::expand;
-use crate::pod_spec::init_containers;
-use crate::pod_spec::is_sidecar;
-use crate::pod_spec::resources;
-use crate::pod_spec::spec;
-use crate::runtime::label;
+use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
+
 use error::ContainerConfigError;
-use k8s_openapi::api::core::v1::Container;
-use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::quantity;
+use k8s_openapi::api::core::v1::{Container, Pod};
+use kontiki_model::quantity;
 use kontiki_proto::cri as wire;
 use resolv_conf::pod_dns_config;
 use settings::PodSettings;
-use std::collections::BTreeMap;
-use std::collections::HashMap;
-use std::path::Path;
+
+use super::lifecycle::admission::normalize_sysctl;
+use super::lifecycle::{container_hash, grace_period_seconds};
+use crate::context::NodeSettings;
+use crate::logs::log_directory;
+use crate::pod_spec::expansion::expand;
+use crate::pod_spec::{containers, init_containers, is_sidecar, resources, spec};
+use crate::runtime::label;
 
 /// The kernel's limit for the length of a hostname.
 const MAX_HOSTNAME_LEN: usize = 64;

@@ -25,7 +25,7 @@ use error::admission_error;
 pub(super) use error::step_error;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::object::ObjectKey;
-use kontiki_control::Kind;
+use kontiki_model::Kind;
 pub use work::PodWork;
 
 use super::container_config::settings::PodSettings;
@@ -188,7 +188,7 @@ impl NodeContext {
             .get(Kind::Node, &key)
             .await
             .map_err(|e| retryable(&e))?;
-        let node = node.and_then(|node| kontiki_control::decode::from_value::<Node>(&node).ok());
+        let node = node.and_then(|node| kontiki_model::decode::from_value::<Node>(&node).ok());
         if node.is_none_or(|node| admission::check_affinity_and_taints(&work.pod, &node).is_none())
         {
             return Ok(());
@@ -200,8 +200,7 @@ impl NodeContext {
             .get(Kind::Node, &key)
             .await
             .map_err(|e| retryable(&e))?;
-        let node: Node =
-            kontiki_control::decode::from_slice(&node.raw).map_err(|e| retryable(&e))?;
+        let node: Node = kontiki_model::decode::from_slice(&node.raw).map_err(|e| retryable(&e))?;
         match admission::check_affinity_and_taints(&work.pod, &node) {
             Some(verdict) => Err(StepError {
                 is_permanent: true,
@@ -521,7 +520,7 @@ impl NodeContext {
         error: &anyhow::Error,
     ) {
         tracing::info!(
-            pod = %kontiki_control::meta::key(&work.pod.metadata),
+            pod = %kontiki_model::meta::key(&work.pod.metadata),
             container,
             hook,
             output = format!("{error:#}"),

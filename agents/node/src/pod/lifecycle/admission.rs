@@ -7,10 +7,11 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kontiki_control::dra::extended_resources::request_mappings;
-use kontiki_control::scheduler::filter::{matches_node_affinity, untolerated_taint};
-use kontiki_control::scheduler::resources::{Resources, requests};
-use kontiki_control::scheduler::snapshot::HostPort;
+use kontiki_model::dra::extended_resources::request_mappings;
+use kontiki_model::host_port::HostPort;
+use kontiki_model::node_affinity::matches_node_affinity;
+use kontiki_model::resources::{Resources, requests};
+use kontiki_model::taint::untolerated_taint;
 
 use super::pod_state::PodFailure;
 use crate::pod_spec::spec;

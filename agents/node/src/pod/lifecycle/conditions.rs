@@ -2,7 +2,7 @@
 //! `Ready`.
 
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
-pub use kontiki_control::conditions::{RESIZE_IN_PROGRESS, RESIZE_PENDING};
+pub use kontiki_model::conditions::{RESIZE_IN_PROGRESS, RESIZE_PENDING};
 
 use super::container_status::ContainerStatuses;
 use super::outcome::Outcome;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
-use kontiki_control::dra::extended_resources;
+use kontiki_model::dra::extended_resources;
 
 use super::backoff::Backoff;
 use super::probe::ContainerProbes;

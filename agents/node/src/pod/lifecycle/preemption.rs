@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::meta;
-use kontiki_control::scheduler::priority;
-use kontiki_control::scheduler::resources::{Resources, requests};
+use kontiki_model::meta;
+use kontiki_model::pending::priority;
+use kontiki_model::resources::{Resources, requests};
 
 use super::admission::{NodeAllocation, shortages};
 use crate::pod_spec::is_static_pod_uid;

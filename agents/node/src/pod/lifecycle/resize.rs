@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
     Container, ContainerStatus, Pod, PodSpec, PodStatus, ResourceRequirements,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use kontiki_control::scheduler::resources::Resources;
+use kontiki_model::resources::Resources;
 
 use super::pod_state::{ActuatedResources, PodState};
 use super::{is_regular_init, reported_container_statuses};

@@ -5,7 +5,7 @@
 //! condition records that the restart has begun, so that a restarted agent completes it.
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::meta;
+use kontiki_model::meta;
 
 use super::pod_state::{Op, PodState};
 use super::restart_policy::{RESTART_ALL, RESTARTING_ALL_REASON, matching_action};

@@ -1,7 +1,7 @@
 //! Generates the `PodStatus` that the agent reports, like the kubelet's `generateAPIPodStatus`.
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, HostIP, Pod, PodIP, PodStatus};
-use kontiki_control::meta;
+use kontiki_model::meta;
 
 use super::conditions::{self, ConditionInputs};
 use super::container_status::{ContainerStatuses, has_never_run};

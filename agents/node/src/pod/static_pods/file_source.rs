@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::meta;
+use kontiki_model::meta;
 
 use super::manifest;
 

@@ -3,16 +3,13 @@
 //! No API server has processed the manifest, so this module checks and fills in everything that the
 //! agent relies on.
 
-use anyhow::Context as _;
-use anyhow::bail;
-use k8s_openapi::api::core::v1::Container;
-use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::core::v1::PodSpec;
-use k8s_openapi::api::core::v1::Toleration;
-use kontiki_control::meta;
-use kontiki_machinery::hash::fnv64;
-use serde_json::Value;
 use std::collections::BTreeSet;
+
+use anyhow::{Context as _, bail};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Toleration};
+use kontiki_machinery::hash::fnv64;
+use kontiki_model::meta;
+use serde_json::Value;
 
 /// Fields that refer to API objects. A node must not gain access to such objects through a static
 /// pod.

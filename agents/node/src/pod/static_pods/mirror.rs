@@ -12,7 +12,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Uid};
 use kontiki_client::api::{Client, DeleteOptions};
 use kontiki_client::error::ApiError;
-use kontiki_control::{Kind, meta};
+use kontiki_model::{Kind, meta};
 use serde_json::json;
 use tokio::sync::watch;
 

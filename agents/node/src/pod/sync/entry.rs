@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kontiki_base::object::ObjectKey;
-use kontiki_control::meta;
+use kontiki_model::meta;
 
 use super::image_backoff::ImageChecks;
 use super::observe::Fingerprint;

@@ -10,14 +10,13 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::MonoTime;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::plan::PatchType;
-use kontiki_control::{Kind, meta};
+use kontiki_model::plan::PatchType;
+use kontiki_model::{Kind, meta};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use super::SyncInput;
 use super::evict::{EvictionRequest, PodSnapshot};
-use crate::cgroups;
 use crate::cgroups::run_blocking;
 use crate::context::NodeContext;
 use crate::eviction::headroom::Headroom;
@@ -30,7 +29,7 @@ use crate::metrics::METRICS;
 use crate::pod::lifecycle::grace_period_seconds;
 use crate::pod_spec::{containers, init_containers, spec};
 use crate::runtime::{ImageStore, RuntimeError};
-use crate::volumes;
+use crate::{cgroups, volumes};
 
 /// Short, because signals are cheap to read and memory can run out quickly.
 const MONITORING_INTERVAL: Duration = Duration::from_secs(1);

@@ -43,7 +43,7 @@ use entry::PodEntry;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::MonoTime;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::{feed, meta};
+use kontiki_model::{feed, meta};
 use kontiki_proto::node as pb;
 use observe::{Fingerprint, RuntimePod};
 use tokio::sync::{mpsc, watch};
@@ -324,7 +324,7 @@ impl SyncLoop {
         let mut present = BTreeSet::new();
         let mut mirrors = Vec::new();
         for bytes in &set.pods {
-            let pod: Pod = match kontiki_control::decode::from_slice(bytes) {
+            let pod: Pod = match kontiki_model::decode::from_slice(bytes) {
                 Ok(pod) => pod,
                 Err(error) => {
                     tracing::warn!(%error, "cannot decode a pod of this node; skipping it");

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki_control::feed::topic::VERSIONS;
+use kontiki_model::feed::topic::VERSIONS;
 use tokio::sync::mpsc;
 
 use super::SyncInput;

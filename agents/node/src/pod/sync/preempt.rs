@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::meta;
+use kontiki_model::meta;
 
 use super::SyncLoop;
 use super::entry::PodEntry;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
-use kontiki_control::plan::EventType;
+use kontiki_model::plan::EventType;
 use tokio::sync::{mpsc, oneshot};
 
 use super::SyncInput;

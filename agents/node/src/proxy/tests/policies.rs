@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::object::ObjectKey;
-use kontiki_control::feed::{PodInfo, Publisher, Replica, TopicChange, apply_policy_record};
-use kontiki_control::proxy::Policies;
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::feed::{PodInfo, Publisher, Replica, TopicChange, apply_policy_record};
+use kontiki_model::proxy::Policies;
 use serde_json::{Value, json};
 
 use super::net::{Netns, TestNetwork, responses};

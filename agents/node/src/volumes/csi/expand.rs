@@ -20,10 +20,9 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
 use kontiki_client::csi::{build_volume_capability, read_secret_data, with_rpc_timeout};
 use kontiki_client::error::ApiError;
-use kontiki_control::controllers::storage::expansion::{self, FILE_SYSTEM_RESIZE_PENDING};
-use kontiki_control::controllers::storage::pv_helpers;
-use kontiki_control::plan::{PatchType, Regarding};
-use kontiki_control::{Kind, meta, quantity};
+use kontiki_model::plan::{PatchType, Regarding};
+use kontiki_model::pv_helpers::FILE_SYSTEM_RESIZE_PENDING;
+use kontiki_model::{Kind, meta, pv_helpers, quantity};
 use kontiki_proto::csi as wire;
 use kontiki_proto::csi::node_service_capability::rpc::Type as NodeCapability;
 use serde_json::{Value, json};
@@ -177,7 +176,7 @@ fn pending_size<'a>(
         Some(PENDING | IN_PROGRESS) => allocated.or(Some(pv_size)),
         Some(_) => None,
         // The condition can be written before the PV's new capacity.
-        None if expansion::is_node_resize_pending(pvc) => {
+        None if pv_helpers::is_node_resize_pending(pvc) => {
             (has_grown || bytes(pv_size) >= pv_helpers::pvc_request_bytes(pvc)).then_some(pv_size)
         }
         None => (has_grown && allocated.is_none()).then_some(pv_size),
@@ -206,7 +205,7 @@ fn finished_status(pvc: &PersistentVolumeClaim, size: &Quantity) -> Value {
     let others: Vec<_> = conditions(pvc)
         .filter(|c| !RESIZE_CONDITIONS.contains(&c.type_.as_str()))
         .collect();
-    let mut status = expansion::resize_finished_status(&json!({"storage": size}));
+    let mut status = pv_helpers::resize_finished_status(&json!({"storage": size}));
     if !others.is_empty() {
         status["conditions"] = json!(others);
     }
@@ -273,7 +272,7 @@ impl MountedVolume<'_> {
             return Ok(false);
         };
         let is_resizing = resize_status(pvc).is_some()
-            || expansion::is_node_resize_pending(pvc)
+            || pv_helpers::is_node_resize_pending(pvc)
             || capacity < pv_helpers::pvc_request_bytes(pvc);
         if !is_resizing && self.record.size == Some(capacity) {
             return Ok(false);

@@ -10,7 +10,7 @@ use kontiki_base::Code;
 use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
-use kontiki_control::{Kind, meta};
+use kontiki_model::{Kind, meta};
 
 use super::node_info;
 use crate::host::paths::RootDir;

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::CSIPersistentVolumeSource;
-use kontiki_control::controllers::storage::attach_detach::attachment_name;
+use kontiki_model::attachment::attachment_name;
 use sha2::{Digest as _, Sha256};
 
 use crate::host::paths::RootDir;

@@ -2,58 +2,40 @@
 //! (`NodeStageVolume`), and publishes it for the pod (`NodePublishVolume`). Teardown unpublishes
 //! it, and leaves the rest to `staging`.
 
-use super::driver::Driver;
-use super::driver::absolute_path_string;
-use super::driver::driver_error;
-use super::driver::is_final;
-use super::expand;
-use super::in_use;
-use super::in_use::VolumeRecord;
-use super::limits::{self, AttachLimitExceeded};
-use super::paths::{self, CSI_VOLUMES_DIR, RECORD_FILE};
-use super::staging;
-use crate::api::object_cache::ObjectCache;
-use crate::host::blocking;
-use crate::host::checkpoint;
-use crate::host::paths::{RootDir, pod_dir};
-use crate::time::to_time;
-use crate::volumes::subpath;
-use crate::volumes::tmpfs;
-use crate::volumes::token;
-use anyhow::Context as _;
-use anyhow::anyhow;
-use anyhow::bail;
-use k8s_openapi::api::core::v1::CSIPersistentVolumeSource;
-use k8s_openapi::api::core::v1::CSIVolumeSource;
-use k8s_openapi::api::core::v1::PersistentVolume;
-use k8s_openapi::api::core::v1::PersistentVolumeSpec;
-use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::core::v1::SecretReference;
-use k8s_openapi::api::storage::v1::CSIDriver;
-use k8s_openapi::api::storage::v1::CSIDriverSpec;
-use k8s_openapi::api::storage::v1::VolumeAttachment;
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, bail};
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, CSIVolumeSource, PersistentVolume, PersistentVolumeSpec, Pod,
+    SecretReference,
+};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
 use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
-use kontiki_client::csi::build_volume_capability;
-use kontiki_client::csi::read_secret_data;
-use kontiki_client::csi::with_rpc_timeout;
-use kontiki_control::Kind;
-use kontiki_control::controllers::storage::attach_detach::DETACH_REQUESTED_ANNOTATION;
-use kontiki_control::controllers::storage::attach_detach::attachment_name;
-use kontiki_control::controllers::storage::attach_detach::kubelet_attachment_name;
-use kontiki_control::controllers::storage::pv_helpers;
-use kontiki_control::meta;
+use kontiki_client::csi::{build_volume_capability, read_secret_data, with_rpc_timeout};
+use kontiki_model::attachment::{
+    DETACH_REQUESTED_ANNOTATION, attachment_name, kubelet_attachment_name,
+};
+use kontiki_model::{Kind, meta, pv_helpers};
 use kontiki_proto::csi as wire;
 use kontiki_proto::csi::node_service_capability::rpc::Type as NodeCapability;
 use kontiki_proto::csi::volume_capability::AccessType;
 use serde::Deserialize as _;
-use serde_json::Value;
-use serde_json::json;
-use std::collections::{BTreeMap, HashMap};
-use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use serde_json::{Value, json};
+
+use super::driver::{Driver, absolute_path_string, driver_error, is_final};
+use super::in_use::VolumeRecord;
+use super::limits::{self, AttachLimitExceeded};
+use super::paths::{self, CSI_VOLUMES_DIR, RECORD_FILE};
+use super::{expand, in_use, staging};
+use crate::api::object_cache::ObjectCache;
+use crate::host::paths::{RootDir, pod_dir};
+use crate::host::{blocking, checkpoint};
+use crate::time::to_time;
+use crate::volumes::{subpath, tmpfs, token};
 
 /// The key under which a driver receives the service account tokens that it requested.
 const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";

@@ -234,11 +234,7 @@ async fn remove_and_unstage(root_dir: &RootDir, uid: &str) {
 }
 
 fn objects() -> Vec<(String, Value)> {
-    let attachment = kontiki_control::controllers::storage::attach_detach::attachment_name(
-        "vol-1",
-        "disks.example.com",
-        "n1",
-    );
+    let attachment = kontiki_model::attachment::attachment_name("vol-1", "disks.example.com", "n1");
     let pvc_metadata = json!({
         "name": "c",
         "namespace": "d",

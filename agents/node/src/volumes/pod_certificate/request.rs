@@ -7,7 +7,7 @@ use k8s_openapi::api::certificates::v1::{PodCertificateRequest, PodCertificateRe
 use k8s_openapi::api::core::v1::{Pod, PodCertificateProjection};
 use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::{Kind, meta};
+use kontiki_model::{Kind, meta};
 use serde_json::{Value, json};
 
 use super::key;

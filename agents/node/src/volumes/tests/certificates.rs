@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use kontiki_base::env::WallMs;
-use kontiki_control::meta;
+use kontiki_model::meta;
 use serde_json::{Value, json};
 
 use super::{Fixture, PodCertificates};

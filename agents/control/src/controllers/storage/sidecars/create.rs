@@ -13,12 +13,12 @@ use super::call::{CsiOperation, DriverCall, DriverResponse, FINALIZER, StringMap
 use super::route;
 use crate::cluster_state::ClusterState;
 use crate::controllers::storage::matching::is_topology_allowed;
-use crate::controllers::storage::pv_helpers::{
+use crate::kind::Kind;
+use crate::meta;
+use crate::pv_helpers::{
     PROVISIONED_BY, SELECTED_NODE, class_of_pvc, csi_source, is_bound, is_reserved_for,
     pv_capacity_bytes, pvc_request_bytes, volume_name,
 };
-use crate::kind::Kind;
-use crate::meta;
 use crate::resources::format_amount;
 
 /// StorageClass parameters with this prefix are not passed to the driver.

@@ -5,14 +5,13 @@ use serde_json::{Value, json};
 
 use super::call::{CsiOperation, DriverCall, DriverError, DriverResponse, FINALIZER};
 use super::create;
-use crate::controllers::finalizers;
-use crate::controllers::storage::expansion::{FILE_SYSTEM_RESIZE_PENDING, resize_finished_status};
-use crate::controllers::storage::pv_helpers::{
-    self, SELECTED_NODE, event_action, patch_if_unchanged,
-};
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::{Action, EventType, Plan};
+use crate::pv_helpers::{
+    FILE_SYSTEM_RESIZE_PENDING, SELECTED_NODE, event_action, patch_if_unchanged,
+    resize_finished_status,
+};
+use crate::{finalizers, meta, pv_helpers};
 
 /// The maximum length that the API accepts for a VolumeAttachment's error message.
 const MAX_ATTACH_ERROR_BYTES: usize = 1_024;

@@ -12,16 +12,15 @@ use serde_json::json;
 use super::call::{CsiOperation, CsiStep, DriverCall, FINALIZER};
 use super::{create, route};
 use crate::cluster_state::{ClusterState, ObjectId};
-use crate::controllers::finalizers::{self, contains};
 use crate::controllers::storage::attach_detach::is_in_use;
-use crate::controllers::storage::matching::is_accessible_from;
-use crate::controllers::storage::pv_helpers::{
-    self, SELECTED_NODE, STORAGE_PROVISIONER, csi_source, event_action, patch_if_unchanged,
-    pv_capacity_bytes, pvc_request_bytes, volume_name,
-};
+use crate::finalizers::contains;
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::{Action, EventType, Plan};
+use crate::pv_helpers::{
+    SELECTED_NODE, STORAGE_PROVISIONER, csi_source, event_action, is_accessible_from,
+    patch_if_unchanged, pv_capacity_bytes, pvc_request_bytes, volume_name,
+};
+use crate::{finalizers, meta, pv_helpers};
 
 /// VolumeAttachment annotation with the node's CSI node ID. It is recorded because the node may no
 /// longer exist when the volume is detached.

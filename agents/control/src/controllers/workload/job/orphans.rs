@@ -10,11 +10,10 @@ use kontiki_base::object::ObjectKey;
 use super::context::{TRACKING_FINALIZER, is_finished, is_managed_externally, is_tracked};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
-use crate::controllers::finalizers;
 use crate::controllers::input::Input;
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::{Plan, Precondition};
+use crate::{finalizers, meta};
 
 pub const CONTROLLER: Controller = Controller {
     name: "job-orphan-controller",

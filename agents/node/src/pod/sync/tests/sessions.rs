@@ -1,6 +1,6 @@
 //! Tests of the agent's choice of a server, and of an agent that the servers refuse.
 
-use kontiki_control::failover;
+use kontiki_model::failover;
 
 use super::*;
 

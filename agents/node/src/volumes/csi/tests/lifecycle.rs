@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kontiki_base::BoxFuture;
 use kontiki_base::env::{Env, MonoTime, Task, WallMs};
-use kontiki_control::controllers::storage::attach_detach::attachment_name;
+use kontiki_model::attachment::attachment_name;
 use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
@@ -498,8 +498,9 @@ async fn hung_volume_does_not_delay_the_expansion_of_others() {
 
 #[tokio::test]
 async fn volume_is_staged_again_after_its_fuse_daemon_has_crashed() {
-    use nix::mount::{MsFlags, mount, umount};
     use std::os::fd::AsRawFd as _;
+
+    use nix::mount::{MsFlags, mount, umount};
     if !crate::volumes::isolation_tests::enter_mount_namespace() {
         return;
     }

@@ -108,7 +108,7 @@ impl ServiceIndex {
     }
 
     /// Returns those of `labels` by which any Service in a namespace selects them.
-    pub(crate) fn selected_labels(&self, namespace: &str, labels: Option<&Labels>) -> Labels {
+    pub fn selected_labels(&self, namespace: &str, labels: Option<&Labels>) -> Labels {
         let mut selected = Labels::new();
         for (keys, names) in self.selectors.get(namespace).into_iter().flatten() {
             if let Some(values) = values_of(keys, labels).filter(|values| names.count(values) > 0) {

@@ -60,7 +60,7 @@ impl CustomScales {
     }
 
     /// Returns the reading, if it has not expired and reflects the object at `revision`.
-    pub(crate) fn get(
+    pub fn get(
         &self,
         source: &ScaleSource,
         revision: Revision,

@@ -14,21 +14,21 @@ use crate::meta;
 use crate::store::Store;
 
 /// The finalizer of a pod that its Job has not counted yet.
-pub(crate) const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
+pub const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 /// The backoff reaches its maximum after this many failures.
-pub(crate) const MAX_FAILURES: usize = 7;
+pub const MAX_FAILURES: usize = 7;
 
 /// When pods finished, in milliseconds since the epoch.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FinishTimes {
-    pub(crate) last_success: Option<i64>,
+pub struct FinishTimes {
+    pub last_success: Option<i64>,
     /// The latest failures, newest first.
-    pub(crate) failures: Vec<i64>,
+    pub failures: Vec<i64>,
 }
 
 impl FinishTimes {
     /// Adds a pod that has succeeded or that counts as failed.
-    pub(crate) fn add(&mut self, pod: &Pod) {
+    pub fn add(&mut self, pod: &Pod) {
         let time = pod_finish_time(pod);
         if meta::phase(pod) == "Succeeded" {
             self.last_success = self.last_success.max(Some(time));
@@ -45,7 +45,7 @@ impl FinishTimes {
 pub struct DeletedJobPods(BTreeMap<Uid, FinishTimes>);
 
 impl DeletedJobPods {
-    pub(crate) fn of(&self, job: &Job) -> FinishTimes {
+    pub fn of(&self, job: &Job) -> FinishTimes {
         let times = self.0.get(&meta::uid(&job.metadata));
         times.cloned().unwrap_or_default()
     }
@@ -88,7 +88,7 @@ fn shows_result(pod: &Pod) -> bool {
 }
 
 /// Returns whether the pod still has the tracking finalizer.
-pub(crate) fn is_tracked(pod: &Pod) -> bool {
+pub fn is_tracked(pod: &Pod) -> bool {
     let mut finalizers = pod.metadata.finalizers.iter().flatten();
     finalizers.any(|name| name == TRACKING_FINALIZER)
 }
@@ -96,7 +96,7 @@ pub(crate) fn is_tracked(pod: &Pod) -> bool {
 /// Returns when a pod finished, in milliseconds since the epoch. The sources, in order of
 /// preference, are its container statuses, its `Ready` condition, its deletion time and its
 /// creation time.
-pub(crate) fn pod_finish_time(pod: &Pod) -> i64 {
+pub fn pod_finish_time(pod: &Pod) -> i64 {
     let containers_finished = || {
         let status = pod.status.as_ref()?;
         let init_containers = pod

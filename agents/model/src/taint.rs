@@ -10,6 +10,8 @@ pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// An administrator has declared the node out of service (non-graceful node shutdown).
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+/// The taint on a node that is being drained. A new leader uses it to find scale-downs in progress.
+pub const TO_BE_DELETED_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
 /// Returns whether the toleration tolerates the taint (Kubernetes `Toleration.ToleratesTaint`).
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
@@ -30,7 +32,7 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
 }
 
 /// Returns the pod's tolerations.
-pub(crate) fn tolerations(pod: &Pod) -> &[Toleration] {
+pub fn tolerations(pod: &Pod) -> &[Toleration] {
     pod.spec
         .as_ref()
         .and_then(|s| s.tolerations.as_deref())

@@ -11,7 +11,7 @@ use kontiki_base::mutant;
 
 /// What the leader has heard from one node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NodeSilence {
+pub struct NodeSilence {
     /// How long the node has sent no heartbeat.
     pub(crate) duration: Duration,
     pub(crate) grace_period: Duration,
@@ -95,7 +95,7 @@ impl ClusterSilence {
     }
 
     /// Returns whether the node has not returned from a total silence, and still has time to.
-    pub(crate) fn may_still_return(&self, node: NodeSilence) -> bool {
+    pub fn may_still_return(&self, node: NodeSilence) -> bool {
         match self.phase {
             Phase::Recovering { silent_at, .. } => node.is_silent_since(self.now - silent_at),
             Phase::Normal | Phase::Silent { .. } => false,

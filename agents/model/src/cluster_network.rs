@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
+use k8s_openapi::api::core::v1::Node;
 use kontiki_machinery::cidr::{self, IpFamily, IpNet};
 
 pub const DEFAULT_CLUSTER_DOMAIN: &str = "cluster.local";
@@ -254,6 +255,18 @@ pub fn is_domain(text: &str) -> bool {
             && label.trim_matches('-') == label
     };
     text.len() <= 253 && text.split('.').all(is_label)
+}
+
+/// Returns a node's pod CIDRs, the primary family first.
+pub fn pod_cidrs(node: &Node) -> Vec<IpNet> {
+    let Some(spec) = &node.spec else {
+        return Vec::new();
+    };
+    let listed = spec.pod_cidrs.as_deref().filter(|list| !list.is_empty());
+    let texts = listed.unwrap_or(spec.pod_cidr.as_slice()).iter();
+    texts
+        .filter_map(|text| Some(cidr::parse(text).ok()?.trunc()))
+        .collect()
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ mod delta;
 mod device_taints;
 mod graph;
 mod heartbeats;
-pub(crate) mod job_pods;
+pub mod job_pods;
 mod pods;
 mod schedule_changes;
 mod service_index;

@@ -1,7 +1,7 @@
 //! Well-known annotations, accessors and patch builders for PVs, PVCs and StorageClasses.
 
 use k8s_openapi::api::core::v1::{
-    CSIPersistentVolumeSource, ObjectReference, PersistentVolume, PersistentVolumeClaim,
+    CSIPersistentVolumeSource, Node, ObjectReference, PersistentVolume, PersistentVolumeClaim,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::cluster_state::ClusterState;
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, PatchType, Precondition, Regarding};
-use crate::{meta, quantity};
+use crate::{meta, quantity, selector};
 
 /// PVC annotation: both the PV and the PVC record the binding.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
@@ -35,6 +35,16 @@ const IS_DEFAULT_CLASS: [&str; 2] = [
 ];
 /// PV and PVC annotation that predates `spec.storageClassName`.
 const BETA_STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+
+/// PVC condition: the driver's controller service has expanded the volume, and the node must still
+/// resize the file system.
+pub const FILE_SYSTEM_RESIZE_PENDING: &str = "FileSystemResizePending";
+
+/// The finalizer that admission adds to every PV.
+pub const PV_PROTECTION_FINALIZER: &str = "kubernetes.io/pv-protection";
+
+/// The finalizer that admission adds to every PVC.
+pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 
 /// Returns the PVC's StorageClass name, or an empty string if it has none.
 pub fn class_of_pvc(pvc: &PersistentVolumeClaim) -> &str {
@@ -158,6 +168,28 @@ pub fn is_reserved_for(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> bo
 /// Returns whether the binding of the PVC is complete.
 pub fn is_bound(pvc: &PersistentVolumeClaim) -> bool {
     !volume_name(pvc).is_empty() && meta::annotation(&pvc.metadata, BIND_COMPLETED).is_some()
+}
+
+/// Returns whether the PVC has the condition [`FILE_SYSTEM_RESIZE_PENDING`].
+pub fn is_node_resize_pending(pvc: &PersistentVolumeClaim) -> bool {
+    pvc.status
+        .iter()
+        .flat_map(|s| s.conditions.iter().flatten())
+        .any(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING && c.status == "True")
+}
+
+/// Returns the PVC status patch that records a finished expansion.
+pub fn resize_finished_status(capacity: &Value) -> Value {
+    json!({ "capacity": capacity, "conditions": null, "allocatedResourceStatuses": null })
+}
+
+/// Returns whether the node satisfies the PV's node affinity.
+pub fn is_accessible_from(node: &Node, pv: &PersistentVolume) -> bool {
+    let affinity = pv
+        .spec
+        .as_ref()
+        .and_then(|s| s.node_affinity.as_ref()?.required.as_ref());
+    affinity.is_none_or(|required| selector::matches_node_selector(required, node))
 }
 
 /// Returns the action that records an event about an object.

@@ -13,7 +13,7 @@ const STRING_BYTES: usize = 32;
 const ORDINARY_BYTES: usize = 64 << 10;
 
 /// Returns the approximate size of what decoding this JSON allocates, without `managedFields`.
-pub(crate) fn of_json(mut json: &[u8]) -> usize {
+pub fn of_json(mut json: &[u8]) -> usize {
     let mut total = 0;
     // For each open list, the size of its items. `None` for an open object.
     let mut open = Vec::new();

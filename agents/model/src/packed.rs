@@ -197,7 +197,7 @@ impl PackedPod {
     }
 
     /// Drops the decoded struct, unless the pod was accessed since the last call.
-    pub(crate) fn pack_if_idle(&mut self) {
+    pub fn pack_if_idle(&mut self) {
         self.object.pack_if_idle();
     }
 }

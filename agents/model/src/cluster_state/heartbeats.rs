@@ -14,7 +14,7 @@ const KUBELET_GRACE_PERIOD: Duration = Duration::from_secs(50);
 
 impl ClusterState {
     /// Returns how long the node may send no heartbeat.
-    pub(crate) fn grace_period(&self, node: &Node) -> Duration {
+    pub fn grace_period(&self, node: &Node) -> Duration {
         if meta::runs_kubelet(node) {
             KUBELET_GRACE_PERIOD.max(self.settings.node_grace_period)
         } else {
@@ -22,7 +22,7 @@ impl ClusterState {
         }
     }
 
-    pub(crate) fn node_silence(&self, node: &Node) -> Option<NodeSilence> {
+    pub fn node_silence(&self, node: &Node) -> Option<NodeSilence> {
         let liveness = self.liveness.get(meta::name(&node.metadata))?;
         Some(NodeSilence {
             duration: Duration::from_millis(liveness.unresponsive_ms()),

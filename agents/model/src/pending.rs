@@ -22,7 +22,7 @@ pub fn is_pending(pod: &Pod) -> bool {
 }
 
 /// Returns whether the pod's scheduler, built in or not, has found no node for it.
-pub(crate) fn is_unschedulable(pod: &Pod) -> bool {
+pub fn is_unschedulable(pod: &Pod) -> bool {
     meta::node_name(pod).is_empty()
         && meta::is_active(pod)
         && meta::pod_condition(pod, "PodScheduled")

@@ -27,7 +27,7 @@ impl ScheduleChanges {
     }
 
     /// Returns the time of the last change, unless it was taken from a clock that was ahead.
-    pub(crate) fn last(&self, cron_job: &ObjectKey, now: WallMs) -> Option<WallMs> {
+    pub fn last(&self, cron_job: &ObjectKey, now: WallMs) -> Option<WallMs> {
         self.0.get(cron_job).copied().filter(|time| *time <= now)
     }
 }

@@ -9,13 +9,14 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlic
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::topic::to_json;
-use crate::autoscale::cluster_autoscaler::TO_BE_DELETED_TAINT;
-use crate::controllers::network::trigger_time::TRIGGER_TIME_ANNOTATION;
 use crate::meta::{self, Labels};
 use crate::proxy::SOURCE_RANGES_ANNOTATION;
+use crate::taint::TO_BE_DELETED_TAINT;
 
 /// The Node annotation in which an agent publishes its pod network settings to the other agents.
 pub const POD_NETWORK_ANNOTATION: &str = "kontiki.dev/pod-network";
+/// The annotation that holds the time, in RFC 3339 format.
+pub const TRIGGER_TIME_ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
 const LABELS: &[&str] = &[
     "kubernetes.io/service-name",

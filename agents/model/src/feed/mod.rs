@@ -31,4 +31,4 @@ pub use policy_records::{InvalidRecord, apply_policy_record, is_policy_topic};
 pub use publisher::{Checksums, OBSERVED_KINDS, Publisher, VersionLookup};
 pub use replica::Replica;
 pub use topic::{Chunk, TopicChange};
-pub use trim::POD_NETWORK_ANNOTATION;
+pub use trim::{POD_NETWORK_ANNOTATION, TRIGGER_TIME_ANNOTATION};
