@@ -3,17 +3,14 @@
 
 mod commands;
 
-use commands::cli::Cli;
-use commands::cli::Command;
-use commands::cli::DEFAULT_LOG_FILTER;
-use commands::run_or_install::RunOrInstall::Run;
-use commands::store::args::etcd_version;
-use commands::store::args::normalize_args;
-use kontiki_cluster::telemetry;
-use kontiki_cluster::telemetry::Collector;
-use nix::sys::stat::Mode;
-use nix::sys::stat::umask;
 use std::process::ExitCode;
+
+use commands::cli::{Cli, Command, DEFAULT_LOG_FILTER};
+use commands::run_or_install::RunOrInstall::Run;
+use commands::store::args::{etcd_version, normalize_args};
+use kontiki_server::telemetry;
+use kontiki_server::telemetry::Collector;
+use nix::sys::stat::{Mode, umask};
 
 /// The system allocator fragments under many small allocations that move between threads.
 #[global_allocator]
@@ -63,7 +60,7 @@ fn main() -> ExitCode {
     restrict_umask(&cli.command);
     raise_open_file_limit(&cli.command);
     if matches!(cli.command, Command::Server(_) | Command::Agent(_)) {
-        kontiki_cluster::memory::disable_huge_pages();
+        kontiki_server::memory::disable_huge_pages();
     }
     if is_daemon(&cli.command)
         && let Err(e) = telemetry::write_in_background()
@@ -83,7 +80,7 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> ExitCode {
-    let runtime = match kontiki_cluster::memory::runtime_builder().build() {
+    let runtime = match kontiki_server::memory::runtime_builder().build() {
         Ok(runtime) => runtime,
         Err(e) => {
             telemetry::print_line(&format!("error: cannot start the async runtime: {e}"));

@@ -38,7 +38,7 @@ pub(crate) async fn run(command: &ConfigCommand) -> Result<()> {
             parse::from_settings(section, &completed, &file.path)?
         {
             let location = || format!("{}: {section}", path.display());
-            kontiki_cluster::server::validate_args(&args).with_context(location)?;
+            kontiki_cluster::lifecycle::installed::validate_args(&args).with_context(location)?;
             if *files {
                 check_server_files(&args, &file.path)
                     .await

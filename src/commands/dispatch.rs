@@ -4,9 +4,11 @@
 //! that awaits it, so this crate would otherwise compile most of them again after every change.
 
 use anyhow::Result;
-use kontiki_cluster::{agent, history, install, login, server, why};
+use kontiki_cluster::install;
 use kontiki_local::local_cluster::{down, import, up};
 use kontiki_proto::env::{SystemEnv, terminated};
+use kontiki_server::{agent, server};
+use kontiki_tools::{history, login, why};
 
 use super::cli::{Command, StoreCommand};
 use super::run_or_install::RunOrInstall::{Install, Run};
@@ -20,7 +22,7 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Down(args) => down::run(&args).await?,
         Command::Status(args) => status::run(&args).await?,
         Command::Doctor(args) => return Ok(u8::from(!Box::pin(super::doctor::run(&args)).await?)),
-        Command::Console(args) => kontiki_cluster::status::console(&args).await?,
+        Command::Console(args) => kontiki_tools::console::run(&args).await?,
         Command::Server(Run(args)) => server::run(*args).await?,
         Command::Server(Install(args, settings)) => {
             Box::pin(install::server::run(args, settings, parse::server_args)).await?
@@ -39,7 +41,7 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Ca(command) => command.run().await?,
         Command::Upgrade(command) => command.run().await?,
         Command::Manifest(manifest) => print!("{}", manifest.text()),
-        Command::Apply(args) => Box::pin(kontiki_cluster::apply::run(&args)).await?,
+        Command::Apply(args) => Box::pin(kontiki_tools::apply::run(&args)).await?,
         Command::History(args) => Box::pin(history::log::run(&args)).await?,
         Command::Diff(args) => Box::pin(history::diff::run(&args)).await?,
         Command::Get(args) => Box::pin(history::get::run(&args)).await?,

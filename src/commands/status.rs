@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kontiki_cluster::client::rest::{ApiError, KubeArgs};
 use kontiki_cluster::host::paths::default_data_dir;
-use kontiki_cluster::memory::MEMORY_CONSUMERS;
-use kontiki_cluster::status::report;
-use kontiki_cluster::status::report::{Member, Node, Problem, StatusReport};
 use kontiki_local::local_cluster::kubeconfig::DEFAULT_CONTEXT;
 use kontiki_local::local_cluster::layout::{Layout, State};
+use kontiki_server::memory::MEMORY_CONSUMERS;
+use kontiki_server::status::report;
+use kontiki_server::status::report::{Member, Node, Problem, StatusReport};
 
 /// Arguments of `kontiki status`.
 #[derive(Debug, Args)]

@@ -11,8 +11,8 @@ use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, run};
 
-pub(crate) const ALERTS: &str = include_str!("../../agents/cluster/src/status/alerts.yaml");
-const DASHBOARD: &str = include_str!("../../agents/cluster/src/status/dashboard.json");
+pub(crate) const ALERTS: &str = include_str!("../../src/server/src/status/alerts.yaml");
+const DASHBOARD: &str = include_str!("../../src/server/src/status/dashboard.json");
 
 fn check_alert_and_dashboard_metrics_exist(cluster: &Cluster) {
     let scrape_all = |path| {

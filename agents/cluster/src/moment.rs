@@ -10,7 +10,7 @@ use kontiki_machinery::duration_flags::parse_interval;
 
 /// A time, or how long ago it was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Moment {
+pub enum Moment {
     At(Timestamp),
     Ago(Duration),
 }
@@ -33,7 +33,7 @@ impl FromStr for Moment {
 
 impl Moment {
     /// Returns the time. `now` should be a server's time, because the servers date the changes.
-    pub(crate) fn resolve(self, now: Timestamp) -> Result<Timestamp> {
+    pub fn resolve(self, now: Timestamp) -> Result<Timestamp> {
         let time = match self {
             Self::At(time) => time,
             Self::Ago(age) => now.checked_sub(age).unwrap_or(Timestamp::UNIX_EPOCH),

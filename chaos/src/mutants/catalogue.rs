@@ -168,14 +168,14 @@ catalogue! {
     "M102" "store/src/snapshot/changes/clock.rs" "a member labels revisions with its own clock, even if that is wrong", "a trusted wall clock" => "restore", Scenario "backups";
     "M103" "store/src/snapshot/changes/source.rs" "a restore of the latest state takes the log with the latest time in its name", "a wall clock that orders events" => "restore", Scenario "backups";
     "M104" "store/src/snapshot/scheduled/snapshots.rs" "a cluster adds its backups to those of another cluster", "k3s#9866" => "restore", Scenario "backups";
-    "M105" "agents/cluster/src/fitness/assess.rs" "a leader whose API port is blocked keeps leading", "a gray failure" => "step-aside", Scenario "api-port";
+    "M105" "src/server/src/fitness/assess.rs" "a leader whose API port is blocked keeps leading", "a gray failure" => "step-aside", Scenario "api-port";
     "M106" "store/src/raft/leadership/reachability.rs" "a leader whose peer port is blocked keeps leading", "a gray failure" => "step-aside", Scenario "peer-port";
-    "M107" "agents/cluster/src/fitness/self_check.rs" "a leader keeps leading while everything but its store hangs", "a gray failure" => "step-aside", Scenario "hang";
+    "M107" "src/server/src/fitness/self_check.rs" "a leader keeps leading while everything but its store hangs", "a gray failure" => "step-aside", Scenario "hang";
     "M108" "agents/src/containment/mod.rs" "a panic in one reconcile ends the task that runs the controllers", "an uncontained bug" => "service" | "honest-status", Cell "all/reconcile-bug-panic";
     "M109" "apiserver/src/audit/backend.rs" "a worker blocks until the audit log has accepted an event", "blocking I/O on an async runtime" => "service", Cell "all/audit-log-hang";
     "M110" "agents/client/src/api.rs" "a write that waits for a webhook is given up after 5 s", "nested timeouts" => "service", Cell "all/admission-webhook-slow";
     "M111" "store/src/raft/node/disk_space.rs" "one member that is short of disk space stops all writes", "a minority that vetoes" => "service", Cell "follower/disk-nearly-full";
-    "M112" "agents/cluster/src/fitness/assess.rs" "servers do not compare their settings", "configuration drift" => "honest-status", Cell "follower/other-settings-service-account-issuer";
+    "M112" "src/server/src/fitness/assess.rs" "servers do not compare their settings", "configuration drift" => "honest-status", Cell "follower/other-settings-service-account-issuer";
     "M113" "store/src/raft/peers.rs" "a member does not notice that it runs from an older copy of its data", "etcd #13509" => "honest-status", Cell "follower/stale-data";
     "M114" "agents/src/session/duplicate.rs" "a copy of a node is accepted while the original runs", "a cloned virtual machine" => "node-copy", Scenario "node-copy";
     "M115" "agents/model/src/node_silence.rs" "after a full disruption, missing nodes get no new grace period", "Kubernetes semantics" => "K14", Scenario "full-disruption";

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use kontiki_base::env::Env;
-use kontiki_cluster::store::runtime::{StoreRuntime, reload_on_hangup, wait_for_failure};
 use kontiki_proto::env::{SystemEnv, terminated};
+use kontiki_server::store_runtime::{StoreRuntime, reload_on_hangup, wait_for_failure};
 use kontiki_store::flags::apply;
 
 use self::args::StoreArgs;
@@ -20,7 +20,7 @@ use self::args::StoreArgs;
 pub(crate) async fn run(args: &StoreArgs) -> Result<()> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let mut applied = apply(&args.flag_values()?, env)?;
-    applied.config.client_memory = kontiki_cluster::memory::standalone_client_memory();
+    applied.config.client_memory = kontiki_server::memory::standalone_client_memory();
     for warning in applied.warnings {
         tracing::warn!("{warning}");
     }

@@ -15,5 +15,5 @@ pub mod restore;
 pub mod s3;
 pub mod save;
 pub mod schedule;
-pub(crate) mod server;
+pub mod server;
 pub mod target;

@@ -30,7 +30,7 @@ const MAX_RESERVE_BYTES: u64 = 5 << 30;
 const MIN_DEFAULT_DIR_RESERVE_BYTES: u64 = 2 * DISK_RESERVE_BYTES;
 
 /// The scheduled backups of one server. None of its methods waits for their location.
-pub(crate) struct ServerBackups {
+pub struct ServerBackups {
     options: BackupOptions,
     dir: SnapshotLocation,
     started: i64,
@@ -46,7 +46,7 @@ fn usable_bytes<const MIN_RESERVE_BYTES: u64>(dir: &Path) -> std::io::Result<i64
 }
 
 impl ServerBackups {
-    pub(crate) fn new(settings: BackupSettings) -> Result<Self> {
+    pub fn new(settings: BackupSettings) -> Result<Self> {
         Ok(Self {
             options: BackupOptions {
                 interval: settings.interval,
@@ -66,7 +66,7 @@ impl ServerBackups {
     }
 
     /// Takes backups of the local `store`, in a task of their own, until the future is dropped.
-    pub(crate) async fn run(&self, store: &Arc<Service>) {
+    pub async fn run(&self, store: &Arc<Service>) {
         let backups = Backups::new(store.clone(), self.dir.clone(), self.options.clone());
         let backups = Arc::new(backups);
         self.running.get_or_init(|| Arc::downgrade(&backups));
@@ -87,11 +87,11 @@ impl ServerBackups {
     }
 
     /// Returns what keeps this server from having a backup that restores.
-    pub(crate) fn problem(&self) -> Option<Problem> {
+    pub fn problem(&self) -> Option<Problem> {
         Some(self.status().failure?.to_problem(&self.dir.to_string()))
     }
 
-    pub(crate) fn state(&self) -> pb::Backup {
+    pub fn state(&self) -> pb::Backup {
         let status = self.status();
         let (last_failure, last_error) = status.last_failure.unwrap_or_default();
         pb::Backup {
@@ -106,7 +106,7 @@ impl ServerBackups {
         }
     }
 
-    pub(crate) fn write_metrics(&self, out: &mut String) {
+    pub fn write_metrics(&self, out: &mut String) {
         let status = self.status();
         let mut registry = Registry::default();
         for (name, help, value) in [

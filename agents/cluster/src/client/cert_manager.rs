@@ -38,20 +38,20 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const LOST_SERVERS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Obtains and renews the certificate of a node or a login in an installed cluster.
-pub(crate) struct CertManager {
-    pub(crate) dir: PathBuf,
-    pub(crate) role: Role,
-    pub(crate) name: String,
+pub struct CertManager {
+    pub dir: PathBuf,
+    pub role: Role,
+    pub name: String,
     /// IP address to put in the certificate. `None` for a login, which does not serve.
-    pub(crate) address: Option<IpAddr>,
+    pub address: Option<IpAddr>,
     /// Servers from the configuration. They are always tried too, because a DNS name may now point
     /// to a restored cluster.
-    pub(crate) seed_servers: Vec<String>,
+    pub seed_servers: Vec<String>,
 }
 
 impl CertManager {
     /// Returns the last known servers, or the seed servers if none are saved.
-    pub(crate) fn servers(&self) -> Vec<String> {
+    pub fn servers(&self) -> Vec<String> {
         let saved: Vec<String> = read_text(&self.dir.join(SERVERS_FILE))
             .unwrap_or_default()
             .lines()
@@ -65,12 +65,12 @@ impl CertManager {
     }
 
     /// Returns the last known servers, followed by the seed servers.
-    pub(crate) fn candidate_servers(&self) -> Vec<String> {
+    pub fn candidate_servers(&self) -> Vec<String> {
         [self.servers(), self.seed_servers.clone()].concat()
     }
 
     /// Returns the last known revoked keys. There is no file until a key has been revoked.
-    pub(crate) fn revoked_keys(&self) -> BTreeSet<String> {
+    pub fn revoked_keys(&self) -> BTreeSet<String> {
         let saved = read_text(&self.dir.join(REVOKED_KEYS_FILE)).unwrap_or_default();
         saved.lines().map(str::to_owned).collect()
     }
@@ -101,7 +101,7 @@ impl CertManager {
         Ok(client.with_epoch_filter(self.epoch_filter()?))
     }
 
-    pub(crate) fn client(&self) -> Result<FailoverClient> {
+    pub fn client(&self) -> Result<FailoverClient> {
         self.client_for(self.candidate_servers())
     }
 
@@ -133,7 +133,7 @@ impl CertManager {
     }
 
     /// Obtains a certificate. Without a token, the key must already be registered with the cluster.
-    pub(crate) async fn enroll(&self, token: Option<&JoinToken>) -> Result<()> {
+    pub async fn enroll(&self, token: Option<&JoinToken>) -> Result<()> {
         let mut client = self.connect(token).await?;
         create_private_dir(&self.dir)?;
         let (_, cluster) = client.describe().await?;
@@ -207,7 +207,7 @@ impl CertManager {
 
     /// Updates the server list, and renews the certificate if it is due by the server's clock or
     /// the CAs have changed.
-    pub(crate) async fn refresh(&self, client: &mut FailoverClient) -> Result<()> {
+    pub async fn refresh(&self, client: &mut FailoverClient) -> Result<()> {
         self.update_client(client)?;
         let (_, cluster) = client.describe().await?;
         // A server that is not ready may have a stale member list.
@@ -241,7 +241,7 @@ impl CertManager {
     }
 
     /// Returns the API client configuration from the current files.
-    pub(crate) fn api_config(&self) -> Result<ApiConfig> {
+    pub fn api_config(&self) -> Result<ApiConfig> {
         let ca = LeafCert::API.ca_file(&self.dir);
         let files = LeafCert::API.files(&self.dir);
         Ok(ApiConfig {
@@ -273,7 +273,7 @@ impl CertManager {
         latest.write(&self.dir)
     }
 
-    pub(crate) async fn keep_notifying_lost_servers(&self) -> Infallible {
+    pub async fn keep_notifying_lost_servers(&self) -> Infallible {
         loop {
             if let Err(error) = self.notify_lost_servers().await {
                 tracing::warn!("cannot notify the servers from before a recovery: {error:#}");
@@ -284,7 +284,7 @@ impl CertManager {
 
     /// Refreshes periodically, and publishes changes to the API clients of this process and to
     /// `revoked_keys`. Returns only if it cannot start.
-    pub(crate) async fn run(
+    pub async fn run(
         &self,
         clients: &watch::Sender<Arc<ApiConfig>>,
         revoked_keys: &RevokedKeys,
@@ -314,7 +314,7 @@ impl CertManager {
 }
 
 /// Publishes `config` if it differs from the current one, which makes the API clients reconnect.
-pub(crate) fn publish_config(clients: &watch::Sender<Arc<ApiConfig>>, config: ApiConfig) {
+pub fn publish_config(clients: &watch::Sender<Arc<ApiConfig>>, config: ApiConfig) {
     let previous = clients.borrow().clone();
     if previous.endpoints != config.endpoints || !same_credentials(&previous, &config) {
         tracing::info!(
@@ -326,6 +326,6 @@ pub(crate) fn publish_config(clients: &watch::Sender<Arc<ApiConfig>>, config: Ap
     }
 }
 
-pub(crate) fn same_credentials(a: &ApiConfig, b: &ApiConfig) -> bool {
+pub fn same_credentials(a: &ApiConfig, b: &ApiConfig) -> bool {
     (&a.ca_pem, &a.cert_pem, &a.key_pem) == (&b.ca_pem, &b.cert_pem, &b.key_pem)
 }

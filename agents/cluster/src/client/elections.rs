@@ -15,7 +15,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the observations of all members that are reachable through any endpoint, and the members
 /// that an endpoint could not reach.
-pub(crate) async fn collect_observations(
+pub async fn collect_observations(
     remote: &RemoteStore,
 ) -> Result<(Vec<MemberObservations>, Vec<Silent>)> {
     let responses = futures::future::join_all(

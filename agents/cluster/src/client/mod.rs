@@ -3,9 +3,6 @@
 //! - `kubeconfig`: finds and merges kubeconfig files, and resolves a context.
 //! - `kubeconfig_edit`: adds entries to a kubeconfig file.
 //! - `rest`: a minimal Kubernetes REST client.
-//! - `discovery`: the resource types that a cluster serves.
-//! - `transact`: commits a transaction through failovers.
-//! - `local`: the in-process channel from a server's controllers to its API server.
 //! - `manifests`: reads objects from files.
 //! - `etcd`: the endpoint and credential flags for a store.
 //! - `members`: the store's membership API.
@@ -15,17 +12,14 @@
 //! - `known_epoch`: keeps nodes and logins away from the servers of a superseded cluster.
 //! - `cert_manager`: certificate renewal and server discovery for nodes and logins.
 
-pub(crate) mod cert_manager;
-pub(crate) mod discovery;
-pub(crate) mod elections;
+pub mod cert_manager;
+pub mod elections;
 pub mod etcd;
 pub(crate) mod known_epoch;
 pub(crate) mod kubeconfig;
 pub mod kubeconfig_edit;
-pub(crate) mod local;
 pub mod machines;
 pub mod manifests;
 pub mod members;
 pub mod network;
 pub mod rest;
-pub(crate) mod transact;

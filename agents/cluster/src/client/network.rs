@@ -124,7 +124,7 @@ pub(crate) fn from_description(description: &pb::Description) -> Result<Option<C
 }
 
 /// Asks the servers for the settings, and returns the first answer.
-pub(crate) async fn fetch(api: &ApiConfig) -> Result<ClusterNetwork> {
+pub async fn fetch(api: &ApiConfig) -> Result<ClusterNetwork> {
     let latest = api.latest();
     let api = latest.as_deref().unwrap_or(api);
     let tls = ClientTls {

@@ -107,7 +107,7 @@ fn server_verifier(tls: &ClientTls, dial: &DialOptions) -> Result<Arc<dyn Server
 }
 
 /// Builds an HTTPS client with this CA bundle and client certificate.
-pub(crate) fn https_client(
+pub fn https_client(
     tls: &ClientTls,
     dial: &DialOptions,
     read_timeout: Option<Duration>,

@@ -22,7 +22,7 @@ pub struct AgentArgs {
     pub servers: Vec<String>,
 
     #[command(flatten)]
-    pub(crate) tls: TlsArgs,
+    pub tls: TlsArgs,
 
     /// Directory for the agent's data, including pod volumes
     #[arg(long, value_name = "DIR")]
@@ -31,11 +31,11 @@ pub struct AgentArgs {
     /// Directory for container logs. Symlinks for log collectors are created in the sibling
     /// directory `containers`
     #[arg(long, value_name = "DIR", default_value = "/var/log/pods")]
-    pub(crate) pod_logs_dir: PathBuf,
+    pub pod_logs_dir: PathBuf,
 
     /// Address to listen on for the kubelet API, which servers use for logs and exec
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:10250")]
-    pub(crate) listen: SocketAddr,
+    pub listen: SocketAddr,
 
     /// IP address of this node. For dual stack, one address of each IP family [default: the local
     /// address of the route to the servers, and another one of the same interface]
@@ -53,12 +53,12 @@ pub struct AgentArgs {
 
     /// cgroup driver: cgroupfs or systemd [default: the container runtime's driver]
     #[arg(long, value_name = "DRIVER")]
-    pub(crate) cgroup_driver: Option<CgroupDriver>,
+    pub cgroup_driver: Option<CgroupDriver>,
 
     /// IP address of cluster DNS, which is given to pods and which the agent serves on its own
     /// node. With `none`, pods use the node's name servers [default: the cluster's]
     #[arg(long, value_name = "IP")]
-    pub(crate) cluster_dns: Option<ClusterDns>,
+    pub cluster_dns: Option<ClusterDns>,
 
     #[command(flatten)]
     pub(crate) network: super::network::NodeNetworkArgs,
@@ -66,17 +66,17 @@ pub struct AgentArgs {
     /// Do not serve DNS on the --cluster-dns address. Use this with another DNS server, such as one
     /// that runs in pods behind a Service
     #[arg(long)]
-    pub(crate) other_dns: bool,
+    pub other_dns: bool,
 
     /// Do not implement Services and network policies. Use this with another program that does,
     /// such as a network plugin
     #[arg(long)]
-    pub(crate) other_proxy: bool,
+    pub other_proxy: bool,
 
     /// Unsafe sysctls that pods may set in addition to the safe ones, such as
     /// net.core.somaxconn,kernel.msg*
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
-    pub(crate) allowed_unsafe_sysctls: Vec<String>,
+    pub allowed_unsafe_sysctls: Vec<String>,
 
     /// Millicores and bytes of memory of a simulated node. For `kontiki up --from`
     #[arg(
@@ -86,10 +86,10 @@ pub struct AgentArgs {
         conflicts_with = "cri_socket"
     )]
     #[arg(value_parser = parse_capacity)]
-    pub(crate) simulated_capacity: Option<Capacity>,
+    pub simulated_capacity: Option<Capacity>,
 
     #[command(flatten)]
-    pub(crate) policy: NodePolicyArgs,
+    pub policy: NodePolicyArgs,
 }
 
 fn parse_capacity(text: &str) -> anyhow::Result<Capacity> {
@@ -104,14 +104,14 @@ fn parse_capacity(text: &str) -> anyhow::Result<Capacity> {
 
 /// The value of `--cluster-dns`. `None` stands for `none`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ClusterDns(pub Option<std::net::IpAddr>);
+pub struct ClusterDns(pub Option<std::net::IpAddr>);
 
 /// A value of `--cluster-dns` that is neither `none` nor a unicast address that pods can reach.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{0:?} is not an IP address that pods can query: specify one such as 10.96.0.10, or `none`"
 )]
-pub(crate) struct InvalidClusterDns(String);
+pub struct InvalidClusterDns(String);
 
 impl std::str::FromStr for ClusterDns {
     type Err = InvalidClusterDns;

@@ -13,7 +13,7 @@ use crate::host::files::read_text;
 use crate::host::paths::PKI_DIR;
 
 /// Reads the file of `--token-auth-file`.
-pub(crate) fn load_static_tokens(path: &Path) -> Result<Vec<StaticToken>> {
+pub fn load_static_tokens(path: &Path) -> Result<Vec<StaticToken>> {
     StaticToken::parse_file(&read_text(path)?)
         .with_context(|| format!("{} is not a valid token file", path.display()))
 }

@@ -16,7 +16,7 @@ const MAX_DEFAULT_BYTES: u64 = 256 << 20;
 const DEFAULT_DISK_PERCENT: u64 = 1;
 
 #[derive(Debug, Args)]
-pub(crate) struct HistoryArgs {
+pub struct HistoryArgs {
     /// How long changes are kept for `kontiki history` and `kontiki undo`. 0 turns the history off
     /// and deletes it. Give all servers the same value
     #[arg(long, value_name = "TIME", default_value = "1d", help_heading = HEADING)]
@@ -50,7 +50,7 @@ impl HistoryArgs {
     }
 
     /// Returns `None` if the history is turned off.
-    pub(crate) fn settings(&self, data_dir: &Path) -> Result<Option<HistorySettings>> {
+    pub fn settings(&self, data_dir: &Path) -> Result<Option<HistorySettings>> {
         if self.history_retention.is_zero() {
             return Ok(None);
         }

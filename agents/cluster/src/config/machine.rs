@@ -40,7 +40,7 @@ pub struct MachineArgs {
     /// Time to keep serving after SIGTERM, with /readyz failing, while clients move to other
     /// servers [default: 3 for an installed server with other servers, otherwise 0]
     #[arg(long, value_name = "SECONDS")]
-    pub(crate) shutdown_delay: Option<u16>,
+    pub shutdown_delay: Option<u16>,
 
     /// Save snapshots periodically [default: true for an installed server that is not a witness,
     /// and with --backup-to]

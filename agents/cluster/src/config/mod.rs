@@ -15,6 +15,9 @@
 //! - `tls`: the certificate flags that both have.
 //! - `file`: reads and writes `config.yaml`.
 //! - `check`: checks the files that a server's flags name.
+//! - `memory`: the value of `--memory`.
+//! - `node_address`: a node's addresses, and what is derived from them.
+//! - `settings`: the settings on which servers must agree.
 
 pub mod agent;
 mod authorization;
@@ -24,10 +27,13 @@ mod hardening;
 mod history;
 mod kubelet;
 pub mod machine;
+mod memory;
 pub mod network;
+pub mod node_address;
 pub mod node_groups;
 mod node_monitor;
 pub mod node_policy;
-pub(crate) mod security;
+pub mod security;
 pub mod server;
-pub(crate) mod tls;
+pub mod settings;
+pub mod tls;

@@ -19,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The flags that select a cloud provider for node groups.
 #[derive(Debug, Args)]
-pub(crate) struct NodeGroupArgs {
+pub struct NodeGroupArgs {
     /// Enable the cluster autoscaler with this cloud provider, which must implement the
     /// externalgrpc protocol (https://HOST:PORT, http://HOST:PORT or unix:///PATH)
     #[arg(long, value_name = "URL", help_heading = HEADING)]
@@ -133,7 +133,7 @@ impl NodeGroupArgs {
 
     /// Configures the autoscaler with the provider, if there is one. The connection is made on
     /// first use.
-    pub(crate) fn apply(&self, autoscaler: &AutoscalerState) -> Result<()> {
+    pub fn apply(&self, autoscaler: &AutoscalerState) -> Result<()> {
         let Some(url) = &self.node_provider else {
             return self.pace.to_args().first().map_or(Ok(()), |flag| {
                 Err(anyhow!("{flag} has no effect without --node-provider"))

@@ -15,17 +15,17 @@ const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 const MIN_INTERVALS_PER_GRACE_PERIOD: u32 = 6;
 
 #[derive(Debug, Args)]
-pub(crate) struct NodeMonitorArgs {
+pub struct NodeMonitorArgs {
     /// Interval between an agent's heartbeats, from 1s to 30s
     #[arg(long, value_name = "DURATION", default_value = "1s", help_heading = HEADING)]
     #[arg(value_parser = parse_heartbeat_interval)]
-    pub(crate) node_heartbeat_interval: Duration,
+    pub node_heartbeat_interval: Duration,
 
     /// Time without a heartbeat after which a node is marked unreachable. It must be at least six
     /// times the --node-heartbeat-interval of every server
     #[arg(long, value_name = "DURATION", default_value = "6s", help_heading = HEADING)]
     #[arg(value_parser = parse_duration)]
-    pub(crate) node_monitor_grace_period: Duration,
+    pub node_monitor_grace_period: Duration,
 }
 
 fn parse_heartbeat_interval(text: &str) -> Result<Duration> {
@@ -39,7 +39,7 @@ fn parse_heartbeat_interval(text: &str) -> Result<Duration> {
 
 impl NodeMonitorArgs {
     /// Rejects a grace period in which healthy nodes would be marked unreachable.
-    pub(crate) fn validate(&self) -> Result<()> {
+    pub fn validate(&self) -> Result<()> {
         let interval = self.node_heartbeat_interval;
         let minimum = interval * MIN_INTERVALS_PER_GRACE_PERIOD;
         ensure!(

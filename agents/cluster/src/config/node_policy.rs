@@ -40,7 +40,7 @@ pub fn development_flags() -> impl Iterator<Item = (&'static str, &'static str)>
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct NodePolicyArgs {
+pub struct NodePolicyArgs {
     #[command(flatten)]
     kubelet: KubeletArgs,
 
@@ -158,12 +158,12 @@ fn parse_reserved(text: &str) -> Result<Resources> {
 
 impl NodePolicyArgs {
     /// Returns whether the node may have static pods.
-    pub(crate) fn has_static_pods(&self, data_dir: &Path) -> bool {
+    pub fn has_static_pods(&self, data_dir: &Path) -> bool {
         self.pod_manifest_path.is_some() || data_dir.join("manifests").exists()
     }
 
     /// Converts the flags to a policy. Fails if they contradict each other.
-    pub(crate) fn into_policy(self, data_dir: &Path) -> Result<NodePolicy> {
+    pub fn into_policy(self, data_dir: &Path) -> Result<NodePolicy> {
         let eviction = EvictionPolicy {
             hard: self.eviction_hard,
             soft: self.eviction_soft.unwrap_or_default(),

@@ -31,7 +31,7 @@ const ENCRYPTION_HEADING: &str = "Encryption at rest";
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("audit_to").multiple(true).requires("audit_policy_file")))]
-pub(crate) struct SecurityArgs {
+pub struct SecurityArgs {
     /// Treat requests without credentials as the user system:anonymous, who can read the health and
     /// version endpoints. If false, they get 401
     #[arg(
@@ -312,7 +312,7 @@ fn parse_required_claim(text: &str) -> Result<(String, String)> {
 }
 
 /// Returns the CAs that the store's peer and client ports trust.
-pub(crate) fn store_cas(store: &StoreConfig) -> Vec<Pem> {
+pub fn store_cas(store: &StoreConfig) -> Vec<Pem> {
     let client_ca = store
         .client_tls
         .as_ref()
@@ -329,7 +329,7 @@ pub(crate) fn store_cas(store: &StoreConfig) -> Vec<Pem> {
 impl SecurityArgs {
     /// Reads and validates all files that the flags refer to. The CSR signer must be neither `ca`
     /// nor a CA that the store trusts.
-    pub(crate) async fn load(&self, ca: &Path, store: &StoreConfig) -> Result<SecurityConfig> {
+    pub async fn load(&self, ca: &Path, store: &StoreConfig) -> Result<SecurityConfig> {
         self.load_with(self.signing_settings(ca, &store_cas(store))?)
             .await
     }
@@ -387,7 +387,7 @@ impl SecurityArgs {
     }
 
     /// Returns the data format that a server with these flags writes.
-    pub(crate) fn required_format(&self) -> u32 {
+    pub fn required_format(&self) -> u32 {
         if self.encryption_provider_config.is_some() {
             format::ENCRYPTION_FORMAT
         } else {
@@ -479,11 +479,7 @@ impl SecurityArgs {
     }
 
     /// Reads the current files of the CSR signer. `store` is the result of [`store_cas`].
-    pub(crate) fn signing_settings(
-        &self,
-        ca: &Path,
-        store: &[Pem],
-    ) -> Result<Option<SigningSettings>> {
+    pub fn signing_settings(&self, ca: &Path, store: &[Pem]) -> Result<Option<SigningSettings>> {
         self.read_signer(&[&[Pem::File(ca.into())], store].concat())
     }
 

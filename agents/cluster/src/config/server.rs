@@ -8,13 +8,13 @@ use kontiki_registry::admission::node_port::NodePortRange;
 
 use super::history::HistoryArgs;
 use super::machine::MachineArgs;
+use super::memory::parse_budget;
 use super::network::NetworkArgs;
 use super::node_groups::NodeGroupArgs;
 use super::node_monitor::NodeMonitorArgs;
 use super::security::SecurityArgs;
 use super::tls::TlsArgs;
 use crate::backup::target::BackupSettings;
-use crate::memory::Budget;
 
 /// Whether a member that has no data creates a cluster or joins one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -47,7 +47,7 @@ pub struct MemberArgs {
 
     /// URL to advertise to etcd clients [default: the address in --listen-client]
     #[arg(long, value_name = "URL")]
-    pub(crate) advertise_client_url: Option<String>,
+    pub advertise_client_url: Option<String>,
 
     /// Initial members of the cluster, as comma-separated NAME=PEER_URL pairs [default: only this
     /// member]
@@ -97,39 +97,39 @@ pub struct ServerArgs {
     pub member: MemberArgs,
 
     #[command(flatten)]
-    pub(crate) tls: TlsArgs,
+    pub tls: TlsArgs,
 
     #[command(flatten)]
     pub machine: MachineArgs,
 
     /// Address to listen on for the Kubernetes API, which serves REST and gRPC on one TLS port
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:6443")]
-    pub(crate) listen_api: SocketAddr,
+    pub listen_api: SocketAddr,
 
     /// Comma-separated API URLs of all servers, including this one (https://HOST:PORT)
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
-    pub(crate) api_servers: Vec<String>,
+    pub api_servers: Vec<String>,
 
     #[command(flatten)]
-    pub(crate) node_groups: NodeGroupArgs,
+    pub node_groups: NodeGroupArgs,
 
     /// Comma-separated endpoints of the `kubernetes` Service (IP:PORT): the addresses at which pods
     /// reach the API servers
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
-    pub(crate) api_endpoints: Vec<SocketAddr>,
+    pub api_endpoints: Vec<SocketAddr>,
 
     /// Memory budget of this server, such as 512Mi or 2Gi [default: the cgroup limit, or the
     /// machine's memory]
-    #[arg(long, value_name = "SIZE")]
-    pub(crate) memory: Option<Budget>,
+    #[arg(long, value_name = "SIZE", value_parser = parse_budget)]
+    pub memory: Option<u64>,
 
     /// File of static bearer tokens, with lines of token,user,uid,"group1,group2". Read only at
     /// startup
     #[arg(long, value_name = "FILE")]
-    pub(crate) token_auth_file: Option<PathBuf>,
+    pub token_auth_file: Option<PathBuf>,
 
     #[command(flatten)]
-    pub(crate) security: SecurityArgs,
+    pub security: SecurityArgs,
 
     /// Issuers of service account tokens. The first is used for new tokens, and the others are
     /// still accepted
@@ -139,36 +139,36 @@ pub struct ServerArgs {
         value_delimiter = ',',
         default_value = "https://kubernetes.default.svc.cluster.local"
     )]
-    pub(crate) service_account_issuers: Vec<String>,
+    pub service_account_issuers: Vec<String>,
 
     /// Ports that Services may use as node ports. Give all servers the same range. A Service keeps
     /// its ports if the range changes
     #[arg(long, value_name = "FIRST-LAST", default_value_t)]
-    pub(crate) service_node_port_range: NodePortRange,
+    pub service_node_port_range: NodePortRange,
 
     /// Serve and run chaos experiments. Give this flag to all servers, and to the agents whose pods
     /// may be hit
     #[arg(long)]
-    pub(crate) enable_experiments: bool,
+    pub enable_experiments: bool,
 
     /// Maximum number of pods that one experiment may hit at the same time
     #[arg(long, value_name = "COUNT", default_value_t = 20)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=50))]
-    pub(crate) max_experiment_pods: u16,
+    pub max_experiment_pods: u16,
 
     #[command(flatten)]
-    pub(crate) network: NetworkArgs,
+    pub network: NetworkArgs,
 
     #[command(flatten)]
-    pub(crate) node_monitor: NodeMonitorArgs,
+    pub node_monitor: NodeMonitorArgs,
 
     #[command(flatten)]
-    pub(crate) history: HistoryArgs,
+    pub history: HistoryArgs,
 
     /// Skip admission webhooks, and connect to no address that the objects name. For the servers of
     /// `kontiki up --from`
     #[arg(long, hide = true)]
-    pub(crate) sandbox: bool,
+    pub sandbox: bool,
 }
 
 impl ServerArgs {

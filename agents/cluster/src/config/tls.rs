@@ -10,11 +10,11 @@ use crate::host::files::read_file;
 
 /// The TLS flags of a server or an agent.
 #[derive(Debug, Args)]
-pub(crate) struct TlsArgs {
+pub struct TlsArgs {
     /// Run as set up by `install`: use the automatically renewed certificates in the data
     /// directory, and discover the servers from the cluster
     #[arg(long, conflicts_with_all = ["ca", "cert", "key"])]
-    pub(crate) installed: bool,
+    pub installed: bool,
 
     /// CA certificate of the cluster (PEM)
     #[arg(
@@ -24,7 +24,7 @@ pub(crate) struct TlsArgs {
         required_unless_present = "installed",
         default_value_if("installed", "true", "-")
     )]
-    pub(crate) ca: PathBuf,
+    pub ca: PathBuf,
 
     /// Certificate of this process (PEM), used both for serving and as a client certificate
     #[arg(
@@ -34,7 +34,7 @@ pub(crate) struct TlsArgs {
         required_unless_present = "installed",
         default_value_if("installed", "true", "-")
     )]
-    pub(crate) cert: PathBuf,
+    pub cert: PathBuf,
 
     /// Private key for --cert (PEM)
     #[arg(
@@ -44,11 +44,11 @@ pub(crate) struct TlsArgs {
         required_unless_present = "installed",
         default_value_if("installed", "true", "-")
     )]
-    pub(crate) key: PathBuf,
+    pub key: PathBuf,
 }
 
 /// Builds an API client configuration for `endpoints` from the files in the TLS flags.
-pub(crate) fn load_client_config(tls: &TlsArgs, endpoints: Vec<String>) -> Result<ClientConfig> {
+pub fn load_client_config(tls: &TlsArgs, endpoints: Vec<String>) -> Result<ClientConfig> {
     Ok(ClientConfig {
         endpoints,
         ca_pem: read_file(&tls.ca)?,

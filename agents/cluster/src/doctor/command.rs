@@ -147,7 +147,7 @@ async fn check_agent(args: &DoctorArgs, agent: &AgentArgs) -> Result<Vec<Finding
     let mut ip = agent.node_ip.first().copied();
     if agent.tls.installed {
         let describe = async {
-            let manager = crate::agent::cert_manager(agent)?;
+            let manager = crate::config::node_address::cert_manager(agent)?;
             ip = manager.address;
             manager.client()?.describe().await
         };

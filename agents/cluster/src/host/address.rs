@@ -10,7 +10,7 @@ use tonic::transport::Uri;
 
 const DEFAULT_API_PORT: u16 = 6443;
 
-pub(crate) fn hostname() -> Result<String> {
+pub fn hostname() -> Result<String> {
     Ok(nix::unistd::gethostname()
         .context("cannot read the host name: specify a name with --name")?
         .to_string_lossy()
@@ -35,7 +35,7 @@ pub(crate) fn validate_name(name: &str) -> Result<()> {
 }
 
 /// Normalizes a server address to `https://host:port`. The scheme and the port are optional.
-pub(crate) fn server_url(text: &str) -> Result<String> {
+pub fn server_url(text: &str) -> Result<String> {
     let bare = text
         .strip_prefix("https://")
         .unwrap_or(text)
@@ -65,7 +65,7 @@ pub fn host_port(url: &str) -> &str {
 }
 
 /// Resolves a URL to a socket address, preferring IPv4. May block on DNS.
-pub(crate) fn resolve(url: &str) -> Option<SocketAddr> {
+pub fn resolve(url: &str) -> Option<SocketAddr> {
     host_port(url)
         .to_socket_addrs()
         .ok()?
@@ -187,7 +187,7 @@ pub(crate) fn primary_ip(preferred: IpFamily) -> Result<IpAddr> {
 }
 
 /// Returns the URL at which a process can reach its own listener.
-pub(crate) fn local_url(scheme: &str, listen: SocketAddr) -> String {
+pub fn local_url(scheme: &str, listen: SocketAddr) -> String {
     let ip = if listen.ip().is_unspecified() {
         Ipv4Addr::LOCALHOST.into()
     } else {
@@ -197,14 +197,14 @@ pub(crate) fn local_url(scheme: &str, listen: SocketAddr) -> String {
 }
 
 /// Returns whether this host's listener on `listen` gets the connections to `addr`.
-pub(crate) fn is_served_by(addr: SocketAddr, listen: SocketAddr) -> bool {
+pub fn is_served_by(addr: SocketAddr, listen: SocketAddr) -> bool {
     addr == listen
         || (addr.port() == listen.port() && listen.ip().is_unspecified() && is_local(addr.ip()))
 }
 
 /// Moves the server that listens on `listen` to the front, so that its controllers do not wait for
 /// another, unresponsive server.
-pub(crate) fn sort_local_first(mut urls: Vec<String>, listen: SocketAddr) -> Vec<String> {
+pub fn sort_local_first(mut urls: Vec<String>, listen: SocketAddr) -> Vec<String> {
     urls.sort_by_cached_key(|url| !resolve(url).is_some_and(|addr| is_served_by(addr, listen)));
     urls
 }

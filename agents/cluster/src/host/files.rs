@@ -14,7 +14,7 @@ pub fn read_file(path: &std::path::Path) -> Result<Vec<u8>> {
 }
 
 /// Reads a text file in any encoding that editors use, with its path in the error.
-pub(crate) fn read_text(path: &Path) -> Result<String> {
+pub fn read_text(path: &Path) -> Result<String> {
     settings_file::read(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn create_private_dir(dir: &Path) -> Result<()> {
 }
 
 /// Atomically writes a world-readable file.
-pub(crate) fn write_public(path: &Path, text: &str) -> Result<()> {
+pub fn write_public(path: &Path, text: &str) -> Result<()> {
     write_atomic(path, text, 0o644).with_context(|| format!("cannot write {}", path.display()))
 }
 

@@ -19,21 +19,21 @@ pub fn default_config_path() -> PathBuf {
 pub const STORE_DIR: &str = "store";
 
 /// Subdirectory of the data directory that holds keys and certificates.
-pub(crate) const PKI_DIR: &str = "pki";
+pub const PKI_DIR: &str = "pki";
 
 /// Marker file in [`PKI_DIR`] that records that this server has had a store.
 pub(crate) const STARTED_MARKER: &str = "started";
 
 /// File in [`PKI_DIR`] to which each run of an installed agent writes a random ID once it has
 /// registered its node.
-pub(crate) const REGISTERED_MARKER: &str = "registered";
+pub const REGISTERED_MARKER: &str = "registered";
 
 /// Returns the default data directory of `kontiki up`.
 pub fn default_data_dir() -> std::ffi::OsString {
     home_dir().join(".kontiki").into_os_string()
 }
 
-pub(crate) fn home_dir() -> PathBuf {
+pub fn home_dir() -> PathBuf {
     std::env::var_os("HOME")
         .unwrap_or_else(|| "/var/lib".into())
         .into()

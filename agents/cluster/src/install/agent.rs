@@ -75,7 +75,7 @@ pub async fn run(
         let dir = dir.context("cannot read the container runtime's configuration")?;
         policy.registries.check_hosts_dir(dir.as_deref())?;
     }
-    let cert_manager = crate::agent::cert_manager(&args)?;
+    let cert_manager = crate::config::node_address::cert_manager(&args)?;
     eprintln!("joining {} as {}", args.servers.join(","), args.name);
     let network = Box::pin(check_host(&mut installer, &cert_manager)).await?;
     cert_manager.enroll(installer.token.as_ref()).await?;
@@ -137,7 +137,7 @@ async fn check_host(
     let mut client = connected.map_err(preflight::with_advertise_hint)?;
     let (cluster, network) = preflight::describe_cluster(&mut client).await?;
     if let Some(ip) = cert_manager.address {
-        crate::agent::network_config(&args, network.clone(), ip)?;
+        crate::config::node_address::network_config(&args, network.clone(), ip)?;
     }
     let machine = Machine {
         network: &network,

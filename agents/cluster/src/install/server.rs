@@ -22,7 +22,7 @@ use crate::client::machines::FailoverClient;
 use crate::config::check::check_server_files;
 use crate::config::file::Settings;
 use crate::config::server::{InitialClusterState, ServerArgs};
-use crate::fitness::settings;
+use crate::config::settings;
 use crate::host::address;
 use crate::host::address::local_url;
 use crate::host::environment::server_env_file;
@@ -43,7 +43,7 @@ const TOKEN_TTL_HOURS: i64 = 24;
 
 fn server_args(installer: &Installer<ServerArgs>) -> Result<Box<ServerArgs>> {
     let args = installer.service_args()?;
-    crate::server::validate_args(&args)?;
+    crate::lifecycle::installed::validate_args(&args)?;
     Ok(args)
 }
 

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const NODE_RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs the rotation loop forever. The member must have registered first.
-pub(super) async fn run(records: &Records, installed: &InstalledServer) {
+pub async fn run(records: &Records, installed: &InstalledServer) {
     let mut step_started = Instant::now();
     let mut published = None;
     let mut last_error = None;

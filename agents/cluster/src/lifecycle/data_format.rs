@@ -41,7 +41,7 @@ pub(super) fn ensure_readable(format: u32) -> Result<()> {
 ///
 /// # Errors
 /// The cluster uses a format that this binary cannot read.
-pub(crate) async fn wait_for_format(store: &Arc<Service>, needed: u32) -> Result<()> {
+pub async fn wait_for_format(store: &Arc<Service>, needed: u32) -> Result<()> {
     let records = Records(store.clone());
     for attempts in 1_u32.. {
         let format = current_format(&records).await?;
@@ -114,7 +114,7 @@ fn ensure_all_members_support(
 
 /// Returns an error once the cluster uses a format that this binary cannot read. The check at
 /// startup is not enough, because a member that has just joined learns the format later.
-pub(crate) async fn wait_for_unsupported_format(store: &Arc<Service>) -> anyhow::Error {
+pub async fn wait_for_unsupported_format(store: &Arc<Service>) -> anyhow::Error {
     let records = Records(store.clone());
     loop {
         if let Ok(Err(error)) = current_format(&records).await.map(ensure_readable) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kontiki_control::cluster_network::ClusterNetwork;
+use kontiki_proto::env::SystemEnv;
 use kontiki_proto::revocation::RevokedKeys;
 use kontiki_store::config::{PeerTls, Pem, StoreConfig, TlsOptions};
 use tokio::sync::watch;
@@ -24,43 +25,50 @@ use crate::pki::certificate::{Certificate, format_time, load_or_generate_key, un
 use crate::pki::leaf::{CertFiles, LeafCert};
 use crate::pki::profile::{MASTERS_GROUP, Subject, server_names};
 use crate::pki::rotation_step::RotationStep;
-use crate::store::config::{initial_peer_address, peer_listen_address};
+use crate::store::config::{initial_peer_address, member_config, peer_listen_address};
 
 const DEFAULT_LIFETIME_SECS: i64 = 7 * 86_400;
 /// Expiry is polled rather than scheduled with a timer, because the wall clock can jump.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A server that `kontiki server install` has set up.
-pub(crate) struct InstalledServer {
+pub struct InstalledServer {
     pub(crate) dir: PathBuf,
     cas: watch::Sender<Arc<CaSet>>,
     /// The CA rotation step that all listeners of this process have applied.
-    pub(super) active_step: watch::Sender<RotationStep>,
+    pub active_step: watch::Sender<RotationStep>,
     pub(crate) name: String,
     pub(crate) cluster_token: String,
-    pub(crate) supersession: Arc<Supersession>,
+    pub supersession: Arc<Supersession>,
     /// Lifetime of the certificates that this server signs, in seconds.
     pub(crate) lifetime: i64,
     /// Advertised address of the API server. `None` for a witness.
-    pub(crate) api: Option<SocketAddr>,
+    pub api: Option<SocketAddr>,
     pub(crate) peer_url: String,
     client_url: String,
     /// The IDs of this server's keys.
     pub(super) key_ids: Vec<String>,
     /// The keys that this server's listeners refuse.
-    pub(super) revoked_keys: RevokedKeys,
+    pub revoked_keys: RevokedKeys,
     /// Those of them that nodes must refuse too.
     pub(super) revoked_keys_for_nodes: watch::Sender<Vec<String>>,
     /// The subject alternative names that are particular to this server.
     own_names: Vec<String>,
     /// The cluster's network settings, once the server has read them from the store.
-    pub(crate) network: watch::Sender<Option<ClusterNetwork>>,
+    pub network: watch::Sender<Option<ClusterNetwork>>,
     /// The settings that the certificates are issued for until then.
     presumed_network: ClusterNetwork,
 }
 
+/// Rejects flags that contradict each other. Has no side effects.
+pub fn validate_args(args: &ServerArgs) -> Result<()> {
+    reject_ineffective_flags(args)?;
+    args.network.resolve(load_saved(&args.member.data_dir)?)?;
+    Ok(member_config(&args.member, &args.tls, Arc::new(SystemEnv::new()))?.validate()?)
+}
+
 /// Rejects flags that would have no effect, depending on whether the server is installed.
-pub(crate) fn validate_args(args: &ServerArgs) -> Result<()> {
+fn reject_ineffective_flags(args: &ServerArgs) -> Result<()> {
     let MachineArgs {
         advertise_address,
         tls_san,
@@ -125,8 +133,8 @@ fn advertise_ip(args: &ServerArgs, family: kontiki_machinery::cidr::IpFamily) ->
 impl InstalledServer {
     /// Renews certificates that are due, and fills in the TLS flags. Returns `None` for a server
     /// that gets its certificates from flags.
-    pub(crate) fn open(args: &mut ServerArgs) -> Result<Option<Self>> {
-        validate_args(args)?;
+    pub fn open(args: &mut ServerArgs) -> Result<Option<Self>> {
+        reject_ineffective_flags(args)?;
         if !args.tls.installed {
             return Ok(None);
         }
@@ -192,7 +200,7 @@ impl InstalledServer {
         Ok(Some(installed))
     }
 
-    pub(crate) fn cas(&self) -> Arc<CaSet> {
+    pub fn cas(&self) -> Arc<CaSet> {
         self.cas.borrow().clone()
     }
 
@@ -204,7 +212,7 @@ impl InstalledServer {
     }
 
     /// Configures TLS for the store's client and peer ports, each with its own CA.
-    pub(crate) fn configure_store_tls(&self, config: &mut StoreConfig) {
+    pub fn configure_store_tls(&self, config: &mut StoreConfig) {
         let tls_for = |leaf: LeafCert| {
             let CertFiles { cert, key } = leaf.files(&self.dir);
             PeerTls {
@@ -272,7 +280,7 @@ impl InstalledServer {
 
     /// Keeps the certificate files renewed, and creates the started marker. Users of the files
     /// detect changes themselves. Never returns.
-    pub(super) async fn run_renewal(&self) {
+    pub async fn run_renewal(&self) {
         let started = self.dir.join(STARTED_MARKER);
         loop {
             let sync_files = || {

@@ -176,7 +176,7 @@ pub(super) async fn update_member(
 
 /// Writes this member's [`ServerRecord`]: its API address, version, CA rotation step, and whether
 /// it is stopping.
-pub(super) async fn publish_record(
+pub async fn publish_record(
     records: &Records,
     installed: &InstalledServer,
     stopped: bool,
@@ -196,7 +196,7 @@ pub(super) async fn publish_record(
 
 /// Retries until the membership has this member's current addresses and, for an installed server,
 /// until it is a voter.
-pub(super) async fn register(
+pub async fn register(
     records: &Records,
     installed: Option<&InstalledServer>,
     client_url: Option<&str>,

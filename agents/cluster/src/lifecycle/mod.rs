@@ -10,23 +10,17 @@
 //! - `data_format`: enables a new data format once every member can read it.
 //! - `network`: stores the cluster's network settings, and serves them to agents.
 //! - `service`: the gRPC service `kontiki.machine.v1.Machines`.
-//! - `diagnosis`: explains why a server cannot serve.
-//! - `tasks`: a server's background tasks and graceful shutdown.
-//! - `witness`: runs a member that has no API server.
 //! - `upgrade`: plans a rolling upgrade.
 //! - `uninstall`: `kontiki uninstall`, which removes a server and an agent from their machine.
 
-mod ca_rotation;
-pub(crate) mod data_format;
-pub(crate) mod diagnosis;
-pub(crate) mod installed;
-mod membership;
-pub(crate) mod network;
-pub(crate) mod records;
-mod revocation;
-mod service;
-pub(crate) mod supersession;
-pub(crate) mod tasks;
+pub mod ca_rotation;
+pub mod data_format;
+pub mod installed;
+pub mod membership;
+pub mod network;
+pub mod records;
+pub mod revocation;
+pub mod service;
+pub mod supersession;
 pub mod uninstall;
 pub mod upgrade;
-pub(crate) mod witness;

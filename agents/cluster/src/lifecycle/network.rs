@@ -74,7 +74,7 @@ async fn read_or_create(store: &Arc<Service>, args: &NetworkArgs) -> Result<Clus
 ///
 /// # Errors
 /// Fails if a flag contradicts the stored settings.
-pub(crate) async fn establish(store: &Arc<Service>, args: &NetworkArgs) -> Result<ClusterNetwork> {
+pub async fn establish(store: &Arc<Service>, args: &NetworkArgs) -> Result<ClusterNetwork> {
     loop {
         match read_or_create(store, args).await {
             Err(error) if error.is::<KvError>() => {
@@ -87,7 +87,7 @@ pub(crate) async fn establish(store: &Arc<Service>, args: &NetworkArgs) -> Resul
 }
 
 /// Returns the part of the settings that the API server needs.
-pub(crate) fn service_network(network: &ClusterNetwork) -> ServiceNetwork {
+pub fn service_network(network: &ClusterNetwork) -> ServiceNetwork {
     ServiceNetwork {
         cidrs: network.service_cidrs.clone(),
         kubernetes_ip: network.kubernetes_ip(),
@@ -108,7 +108,7 @@ impl ClusterInfo for ClusterInfoService {
     }
 }
 
-pub(crate) fn routes(network: watch::Receiver<Option<ClusterNetwork>>) -> axum::Router {
+pub fn routes(network: watch::Receiver<Option<ClusterNetwork>>) -> axum::Router {
     tonic::service::Routes::new(ClusterInfoServer::new(ClusterInfoService(network)))
         .into_axum_router()
         .reset_fallback()

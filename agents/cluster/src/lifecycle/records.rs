@@ -26,7 +26,7 @@ pub(crate) const EPOCH_KEY: &str = "/kontiki/epoch";
 /// Key of the step that the CA rotation should reach.
 pub(super) const ROTATION_GOAL_KEY: &str = "/kontiki/rotation";
 /// Followed by a member ID. Each value is a [`ServerRecord`].
-pub(super) const SERVERS_PREFIX: &str = "/kontiki/servers/";
+pub const SERVERS_PREFIX: &str = "/kontiki/servers/";
 /// Followed by `ROLE/NAME`. Each value is an [`IdentityRecord`].
 pub(super) const IDENTITIES_PREFIX: &str = "/kontiki/holders/";
 /// The part of [`IDENTITIES_PREFIX`] that holds nodes.
@@ -38,12 +38,12 @@ pub(super) const REVOKED_KEYS_PREFIX: &str = "/kontiki/revoked-keys/";
 
 /// The state that a member publishes about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ServerRecord {
+pub struct ServerRecord {
     /// Advertised address of the API server. `None` for a witness.
-    pub(super) api: Option<SocketAddr>,
+    pub api: Option<SocketAddr>,
     pub(super) version: String,
     /// The server began a graceful shutdown and has not restarted since.
-    pub(super) stopped: bool,
+    pub stopped: bool,
     /// The CA rotation step that all of its listeners have applied.
     pub(super) step: RotationStep,
     /// Empty, like `keys`, in a record of an earlier version.
@@ -85,9 +85,7 @@ pub(super) struct IdentityRecord {
 
 /// Returns the names of the nodes whose certificates the cluster renews, or `None` if the cluster is
 /// not installed. Works without a leader.
-pub(crate) async fn enrolled_nodes(
-    store: &Arc<Service>,
-) -> Result<Option<BTreeSet<String>>, KvError> {
+pub async fn enrolled_nodes(store: &Arc<Service>) -> Result<Option<BTreeSet<String>>, KvError> {
     let records = Records(store.clone());
     if records.list::<IgnoredAny>(CAS_KEY).await?.is_empty() {
         return Ok(None);
@@ -101,20 +99,20 @@ pub(crate) async fn enrolled_nodes(
     ))
 }
 
-pub(super) fn server_key(member: MemberId) -> String {
+pub fn server_key(member: MemberId) -> String {
     format!("{SERVERS_PREFIX}{:016x}", member.get())
 }
 
 /// A decoded record with its key and mod revision.
-pub(super) struct Stored<T> {
-    pub(super) key: String,
-    pub(super) value: T,
+pub struct Stored<T> {
+    pub key: String,
+    pub value: T,
     pub(super) revision: Revision,
 }
 
 /// Typed access to the records through the local store member.
 #[derive(Clone)]
-pub(super) struct Records(pub(super) Arc<Service>);
+pub struct Records(pub Arc<Service>);
 
 impl Records {
     async fn read<T: DeserializeOwned>(
@@ -145,7 +143,7 @@ impl Records {
     }
 
     /// Lists records with a serializable read of the local replica. Works without a leader.
-    pub(super) async fn list<T: DeserializeOwned>(
+    pub async fn list<T: DeserializeOwned>(
         &self,
         prefix: &'static str,
     ) -> Result<Vec<Stored<T>>, KvError> {
@@ -216,7 +214,7 @@ impl Records {
     }
 
     /// Returns the records of the current members.
-    pub(super) async fn servers(&self) -> Result<Vec<ServerRecord>, KvError> {
+    pub async fn servers(&self) -> Result<Vec<ServerRecord>, KvError> {
         let members: Vec<String> = self
             .0
             .raft_status()

@@ -92,7 +92,7 @@ async fn sync(records: &Records, installed: &InstalledServer) -> Result<(), KvEr
 }
 
 /// Applies the current revocations to this server's listeners.
-pub(super) async fn apply(records: &Records, installed: &InstalledServer) {
+pub async fn apply(records: &Records, installed: &InstalledServer) {
     if let Err(error) = sync(records, installed).await {
         tracing::warn!(%error, "cannot read the revoked keys; retrying");
     }
@@ -121,7 +121,7 @@ async fn clean_up(records: &Records) -> Result<(), KvError> {
 }
 
 /// Keeps the revocations current, forever.
-pub(super) async fn run(records: &Records, installed: &InstalledServer) {
+pub async fn run(records: &Records, installed: &InstalledServer) {
     // Two loops, because a write can wait long for a quorum.
     let applying = async {
         loop {

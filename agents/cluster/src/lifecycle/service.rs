@@ -13,7 +13,6 @@ use kontiki_proto::machine::machines_server::{Machines, MachinesServer};
 use kontiki_proto::machine::{self as pb, Nothing};
 use kontiki_proto::revocation::key_id;
 use rcgen::PublicKeyData as _;
-use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::installed::InstalledServer;
@@ -24,7 +23,7 @@ use super::records::{
 };
 use super::{ca_rotation, revocation};
 use crate::config::machine::MAX_LIFETIME_SECS;
-use crate::fitness::{LocalState, Verdict, settings};
+use crate::config::settings;
 use crate::host::address::{host_port, validate_name};
 use crate::pki::ca::CaKind;
 use crate::pki::certificate::{SigningRequest, unix_now};
@@ -38,12 +37,18 @@ const MAX_REQUEST_BYTES: usize = 16 << 10;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-pub(super) struct MachinesService {
-    pub(super) installed: Arc<InstalledServer>,
-    pub(super) records: Records,
-    pub(super) ready: Arc<AtomicBool>,
-    pub(super) verdict: watch::Receiver<Verdict>,
-    pub(super) state: watch::Receiver<LocalState>,
+/// What decides whether this server may sign certificates and admit other servers.
+pub struct OwnFitness {
+    pub has_wrong_clock: bool,
+    pub unfit_reason: Option<String>,
+    pub settings: Vec<kontiki_proto::store::Setting>,
+}
+
+pub struct MachinesService {
+    pub installed: Arc<InstalledServer>,
+    pub records: Records,
+    pub ready: Arc<AtomicBool>,
+    pub fitness: Box<dyn Fn() -> OwnFitness + Send + Sync>,
 }
 
 fn invalid(error: impl std::fmt::Display) -> Status {
@@ -119,7 +124,7 @@ fn signer_and_subject(role: Role, csr: &SigningRequest) -> Result<(CaKind, Subje
 }
 
 impl MachinesService {
-    pub(super) fn routes(self) -> axum::Router {
+    pub fn routes(self) -> axum::Router {
         tonic::service::Routes::new(
             MachinesServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES),
         )
@@ -129,7 +134,7 @@ impl MachinesService {
 
     /// A certificate that a wrong clock has dated would lock its holder out.
     fn ensure_clock_is_right(&self) -> Result<(), Status> {
-        if self.verdict.borrow().has_wrong_clock {
+        if (self.fitness)().has_wrong_clock {
             return Err(Status::unavailable(
                 "this server's clock differs from that of the other servers: use another server",
             ));
@@ -141,18 +146,17 @@ impl MachinesService {
     /// other differences.
     fn compare_settings(&self, mut joining: Vec<pb::Setting>) -> Result<Vec<String>, Status> {
         let name = &self.installed.name;
-        if let Some(problem) = &self.verdict.borrow().unfit_reason {
+        let own = (self.fitness)();
+        if let Some(problem) = own.unfit_reason {
             return Err(Status::unavailable(format!(
-                "{name} {}: join through another server",
-                problem.description
+                "{name} {problem}: join through another server"
             )));
         }
         // A server of a migrated cluster gets these settings from the response.
         if self.installed.cas().predecessor.is_some() {
             joining.retain(|setting| !settings::INHERITED.contains(&setting.name.as_str()));
         }
-        let own = self.state.borrow().fitness.settings.clone();
-        let differences = settings::compare_joining(joining, &own, name);
+        let differences = settings::compare_joining(joining, &own.settings, name);
         if differences.errors.is_empty() {
             return Ok(differences.warnings);
         }

@@ -35,7 +35,7 @@ fn marker_path(data_dir: &Path) -> PathBuf {
 }
 
 /// An installed server's epoch, and the latest one that it has heard of.
-pub(crate) struct Supersession {
+pub struct Supersession {
     data_dir: PathBuf,
     pub(crate) epoch: Epoch,
     latest: watch::Sender<u64>,
@@ -134,7 +134,7 @@ impl Supersession {
     }
 
     /// Checks the other members until the future is dropped. `api_port` is this server's.
-    pub(super) async fn watch_peers(&self, store: &Arc<Service>, api_port: u16) {
+    pub async fn watch_peers(&self, store: &Arc<Service>, api_port: u16) {
         let records = Records(store.clone());
         loop {
             if let Err(error) = self.check_peers(&records, api_port).await {
@@ -147,7 +147,7 @@ impl Supersession {
 
 /// Runs `server`, unless or until it is superseded. There is no graceful shutdown then, because
 /// clients must not be served any longer.
-pub(crate) async fn run_until_superseded(
+pub async fn run_until_superseded(
     supersession: Option<Arc<Supersession>>,
     server: impl Future<Output = Result<()>>,
 ) -> Result<()> {

@@ -24,7 +24,7 @@ const MAX_CROSS_CERTS: usize = 4;
 
 /// The purpose of a CA. Each listener trusts only the CAs of the clients that need it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CaKind {
+pub enum CaKind {
     /// Signs for API servers and `kontiki login` users.
     Api,
     /// Signs for nodes.
@@ -154,8 +154,8 @@ impl CaKeyPair {
 
 /// All CAs of a cluster at one rotation step.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CaSet {
-    pub(crate) step: RotationStep,
+pub struct CaSet {
+    pub step: RotationStep,
     /// In the order of [`ALL_KINDS`].
     each: [CaState; 4],
     /// Cross-signed certificates of the API CA, newest first: each generation signed by its
@@ -211,7 +211,7 @@ impl CaSet {
 
     /// Issues a certificate from the old cluster's front proxy CA, if that is still in use. Its key
     /// exists only in this process's memory.
-    pub(crate) fn front_proxy_identity(&self) -> Result<Option<ClientIdentity>> {
+    pub fn front_proxy_identity(&self) -> Result<Option<ClientIdentity>> {
         let front_proxy = self
             .predecessor
             .iter()
@@ -317,7 +317,7 @@ impl CaSet {
 
     /// Returns the PEM bundle to trust: the signing CA and, during a rotation, the next or the
     /// previous one.
-    pub(crate) fn trust_bundle(&self, ca: CaKind) -> String {
+    pub fn trust_bundle(&self, ca: CaKind) -> String {
         let CaState {
             signer,
             coming,

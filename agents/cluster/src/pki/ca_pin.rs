@@ -20,7 +20,7 @@ const PIN_MISMATCH: &str = "the server does not belong to the cluster that issue
 
 /// SHA-256 of a CA certificate in DER.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CaPin(pub [u8; 32]);
+pub struct CaPin(pub [u8; 32]);
 
 impl CaPin {
     pub(crate) fn from_pem(pem: &str) -> Result<Self> {

@@ -20,7 +20,7 @@ use x509_parser::extensions::GeneralName;
 use crate::host::files::{read_file, read_text, write_private};
 
 /// Returns the wall-clock time in seconds since the epoch.
-pub(crate) fn unix_now() -> i64 {
+pub fn unix_now() -> i64 {
     SystemEnv::new().now_wall().0 / 1_000
 }
 
@@ -31,7 +31,7 @@ pub fn format_time(seconds: i64) -> String {
 }
 
 /// Returns cryptographically secure random bytes.
-pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N]> {
+pub fn random_bytes<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     SystemRandom::new()
         .fill(&mut bytes)
@@ -92,15 +92,15 @@ impl SigningRequest {
 
 /// The groups, subject alternative names and expiry (in seconds since the epoch) of a certificate.
 #[derive(Debug)]
-pub(crate) struct Certificate {
-    pub(crate) groups: Vec<String>,
-    pub(crate) names: BTreeSet<String>,
-    pub(crate) expires: i64,
+pub struct Certificate {
+    pub groups: Vec<String>,
+    pub names: BTreeSet<String>,
+    pub expires: i64,
 }
 
 impl Certificate {
     /// Reads the first certificate in a file. Returns `None` if the file is missing or invalid.
-    pub(crate) fn read(path: &Path) -> Option<Self> {
+    pub fn read(path: &Path) -> Option<Self> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(&read_file(path).ok()?).ok()?;
         let parsed = pem.parse_x509().ok()?;
         let name = |name: &GeneralName<'_>| match *name {

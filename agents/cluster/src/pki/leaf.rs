@@ -19,11 +19,11 @@ pub struct CertFiles {
 
 /// One of a machine's leaf certificates: the stem of its file names, and the CA that signs it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct LeafCert(&'static str, CaKind);
+pub struct LeafCert(&'static str, CaKind);
 
 impl LeafCert {
     /// The machine's identity for the Kubernetes API.
-    pub(crate) const API: Self = Self("tls", CaKind::Api);
+    pub const API: Self = Self("tls", CaKind::Api);
     /// The client certificate for root on a server.
     pub(crate) const ADMIN: Self = Self("admin", CaKind::Api);
     pub(crate) const STORE: Self = Self("store", CaKind::Store);
@@ -59,14 +59,14 @@ impl LeafCert {
         self.1
     }
 
-    pub(crate) fn files(self, dir: &Path) -> CertFiles {
+    pub fn files(self, dir: &Path) -> CertFiles {
         CertFiles {
             cert: dir.join(format!("{}.crt", self.0)),
             key: dir.join(format!("{}.key", self.0)),
         }
     }
 
-    pub(crate) fn ca_file(self, dir: &Path) -> PathBuf {
+    pub fn ca_file(self, dir: &Path) -> PathBuf {
         dir.join(self.1.cert_file())
     }
 

@@ -11,7 +11,7 @@
 //! - `leaf`: the files of a machine's leaf certificates.
 //! - `local_ca`: a single CA in a directory, for clusters that are not installed.
 
-pub(crate) mod ca;
+pub mod ca;
 pub(crate) mod ca_pin;
 pub mod certificate;
 pub(crate) mod epoch;

@@ -37,8 +37,8 @@ pub enum Role {
 
 /// The identity that a token of the role `user` grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Grant {
-    pub(crate) user: String,
+pub struct Grant {
+    pub user: String,
     pub(crate) groups: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ impl Grant {
     const MAX_GROUPS: usize = 32;
 
     /// Fails if a name is invalid, or if a group would bypass RBAC.
-    pub(crate) fn validate(&self) -> Result<()> {
+    pub fn validate(&self) -> Result<()> {
         let Self { user, groups } = self;
         // The name becomes part of a directory's name and a kubeconfig context's.
         let is_allowed = |c: char| c.is_alphanumeric() || "@.-_+".contains(c);
@@ -91,7 +91,7 @@ impl fmt::Display for Role {
 #[derive(Clone)]
 pub struct JoinToken {
     role: Role,
-    pub(crate) pin: CaPin,
+    pub pin: CaPin,
     expires: i64,
     pub id: u64,
     mac: [u8; 32],
@@ -119,7 +119,7 @@ impl JoinToken {
     }
 
     /// Returns the identity that the token grants, if its role is `user`.
-    pub(crate) fn grant(&self) -> Option<Grant> {
+    pub fn grant(&self) -> Option<Grant> {
         serde_json::from_slice(&self.grant).ok()
     }
 

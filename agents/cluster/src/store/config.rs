@@ -35,11 +35,7 @@ pub(crate) fn peer_listen_address(args: &MemberArgs) -> SocketAddr {
 }
 
 /// Builds the store configuration from a server's flags.
-pub(crate) fn member_config(
-    args: &MemberArgs,
-    tls: &TlsArgs,
-    env: Arc<dyn Env>,
-) -> Result<StoreConfig> {
+pub fn member_config(args: &MemberArgs, tls: &TlsArgs, env: Arc<dyn Env>) -> Result<StoreConfig> {
     let list = args.initial_cluster.join(",");
     let initial_cluster = kontiki_store::flags::value::parse_members(&list)
         .map_err(|reason| anyhow::anyhow!("--initial-cluster: {reason}"))?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use kontiki_base::BoxFuture;
 use kontiki_client::ApiConfig;
-use kontiki_cluster::fitness::simulated::Platform;
+use kontiki_server::fitness::simulated::Platform;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 

@@ -15,9 +15,9 @@ use kontiki_apiserver::{
     ApiConfig, ApiServer, Caller, HistorySettings, InProcessApiServer, SecurityConfig,
     ServiceNetwork, TlsConfig,
 };
-use kontiki_cluster::fitness::Verdict;
-use kontiki_cluster::fitness::simulated::SimulatedMonitor;
 use kontiki_control::cluster_state::Settings;
+use kontiki_server::fitness::Verdict;
+use kontiki_server::fitness::simulated::SimulatedMonitor;
 use kontiki_store::raft::RaftStatus;
 use kontiki_store::simulated::Member;
 use tokio::sync::watch;

@@ -1,0 +1,153 @@
+//! The settings on which all servers must agree.
+//!
+//! Two servers agree on a setting if each accepts what the other uses. For most settings that means
+//! equal values. Keys and issuers can be rotated: all servers first accept the new one, and then
+//! start to use it one by one.
+
+use kontiki_apiserver::KeyNames;
+use kontiki_proto::machine;
+use kontiki_proto::store::{Impact, Setting};
+
+use crate::config::server::ServerArgs;
+
+pub const ENCRYPTION: &str = "--encryption-provider-config";
+const ISSUER: &str = "--service-account-issuer";
+const NODE_PORTS: &str = "--service-node-port-range";
+/// The settings that a migrated cluster gives to the servers that join it.
+pub(crate) const INHERITED: [&str; 2] = [ISSUER, NODE_PORTS];
+
+/// Returns the settings of a server with these flags and keys.
+pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
+    if args.machine.witness {
+        return Vec::new();
+    }
+    let issuers = &args.service_account_issuers;
+    let grace_period = args.node_monitor.node_monitor_grace_period;
+    let mut settings = vec![
+        Setting {
+            name: ENCRYPTION.into(),
+            uses: keys.write.iter().cloned().collect(),
+            accepts: keys.read.iter().cloned().collect(),
+            impact: Impact::Degraded.into(),
+        },
+        Setting {
+            name: ISSUER.into(),
+            uses: issuers.iter().take(1).cloned().collect(),
+            accepts: issuers.clone(),
+            impact: Impact::Degraded.into(),
+        },
+    ];
+    let write_keys = join(keys.write.iter());
+    let leader_settings = [
+        ("--enable-experiments", args.enable_experiments.to_string()),
+        (
+            "--history-retention",
+            format!("{:?}", args.history.retention()),
+        ),
+        ("--node-monitor-grace-period", format!("{grace_period:?}")),
+        ("--node-provider", presence(args.node_groups.has_provider())),
+    ];
+    let other_settings = [
+        ("the first key of --encryption-provider-config", write_keys),
+        (NODE_PORTS, args.service_node_port_range.to_string()),
+        (
+            "--token-auth-file",
+            presence(args.token_auth_file.is_some()),
+        ),
+    ];
+    settings.extend(leader_settings.map(|setting| equal(setting, Impact::CannotLead)));
+    let others = other_settings.into_iter();
+    let others = others.chain(args.security.shared_settings());
+    settings.extend(others.map(|setting| equal(setting, Impact::None)));
+    settings
+}
+
+fn equal((name, value): (&str, String), impact: Impact) -> Setting {
+    Setting {
+        name: name.into(),
+        uses: vec![value.clone()],
+        accepts: vec![value],
+        impact: impact.into(),
+    }
+}
+
+fn presence(is_set: bool) -> String {
+    if is_set { "set" } else { "none" }.into()
+}
+
+fn join<'a>(values: impl Iterator<Item = &'a String>) -> String {
+    let values: Vec<&str> = values.map(String::as_str).collect();
+    if values.is_empty() {
+        "none".into()
+    } else {
+        values.join(", ")
+    }
+}
+
+/// Returns whether the server with the setting `reader` accepts everything that `writer` uses.
+pub fn accepts(reader: &Setting, writer: &Setting) -> bool {
+    writer.uses.iter().all(|used| reader.accepts.contains(used))
+}
+
+pub fn agree(a: &Setting, b: &Setting) -> bool {
+    accepts(a, b) && accepts(b, a)
+}
+
+/// Describes how a server's setting differs from that of `other_name`, to follow the server's name.
+pub fn describe_difference(own: &Setting, other: &Setting, other_name: &str) -> String {
+    format!(
+        "differs from {other_name} in {}: it uses {}, and {other_name} uses {}",
+        own.name,
+        join(own.uses.iter()),
+        join(other.uses.iter())
+    )
+}
+
+/// Converts settings for a join request.
+pub(crate) fn for_join(settings: Vec<Setting>) -> Vec<machine::Setting> {
+    let convert = |setting: Setting| machine::Setting {
+        name: setting.name,
+        uses: setting.uses,
+        accepts: setting.accepts,
+    };
+    settings.into_iter().map(convert).collect()
+}
+
+/// The differences between a joining server and a member.
+#[derive(Debug, Default)]
+pub(crate) struct Differences {
+    /// Those with which the joining server could not serve.
+    pub(crate) errors: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Compares the settings of a joining server with those of the member `member_name`.
+pub(crate) fn compare_joining(
+    joining: Vec<machine::Setting>,
+    member: &[Setting],
+    member_name: &str,
+) -> Differences {
+    let mut differences = Differences::default();
+    for setting in joining {
+        let Some(expected) = member.iter().find(|known| known.name == setting.name) else {
+            continue;
+        };
+        let setting = Setting {
+            name: setting.name,
+            uses: setting.uses,
+            accepts: setting.accepts,
+            impact: expected.impact,
+        };
+        if agree(&setting, expected) {
+            continue;
+        }
+        let difference = describe_difference(&setting, expected, member_name);
+        let list = if expected.impact() >= Impact::Degraded {
+            &mut differences.errors
+        } else {
+            &mut differences.warnings
+        };
+        list.push(format!("this server {difference}"));
+    }
+    differences
+}

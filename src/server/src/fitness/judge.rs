@@ -1,0 +1,246 @@
+//! Decides which servers step aside, and when the leader transfers leadership.
+//!
+//! Two servers are compared by the problems that only one of them has. A problem counts against a
+//! server after it has put that server behind another for the problem's delay, but it counts against
+//! a possible successor at once. Every such comparison follows one order, so the best server never
+//! steps aside.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use kontiki_base::env::MonoTime;
+use kontiki_base::ids::MemberId;
+use kontiki_cluster::config::settings;
+use kontiki_proto::store::{Impact, Problem};
+use nix::errno::Errno;
+
+use super::assess::Member;
+use super::problem;
+
+/// The time between a server's first two transfers. It doubles while they keep coming.
+const MIN_TRANSFER_COOLDOWN: Duration = Duration::from_secs(10);
+const MAX_TRANSFER_COOLDOWN: Duration = Duration::from_secs(120);
+
+/// What a server concludes from the reports of all members.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Verdict {
+    /// Why this server must leave clients to a fitter one, phrased to follow its name.
+    pub(crate) unfit_reason: Option<Problem>,
+    /// Whether this server must not write: the others could not read its data, or it would store
+    /// data unencrypted. Applies without a delay.
+    pub(crate) has_wrong_keys: bool,
+    /// Whether this server must not act on its clock. Applies without a delay.
+    pub(crate) has_wrong_clock: bool,
+    /// The voters that are fitter to lead than this server, and why.
+    pub(super) successors: Option<(Vec<MemberId>, Problem)>,
+    /// The servers that step aside, with their addresses in the `kubernetes` Service.
+    pub(crate) unfit: BTreeMap<MemberId, Option<SocketAddr>>,
+    /// What `kontiki status` says about each member.
+    pub(crate) problems: BTreeMap<MemberId, Vec<Problem>>,
+}
+
+/// Counts problems by impact, the worst first. A lower score is better.
+fn score(problems: &[&Problem], least: Impact) -> [usize; 3] {
+    [Impact::Failed, Impact::Degraded, Impact::CannotLead].map(|impact| {
+        let counted = problems.iter().filter(|p| p.impact() == impact);
+        if impact >= least { counted.count() } else { 0 }
+    })
+}
+
+/// Returns those of `problems` that `other` does not have with the same impact.
+fn not_shared<'a>(
+    problems: impl IntoIterator<Item = &'a Problem>,
+    other: &Member,
+) -> Vec<&'a Problem> {
+    let is_shared = |own: &Problem| {
+        let mut others = other.report.problems.iter();
+        others.any(|p| problem::is_same(p, own) && p.impact == own.impact)
+    };
+    problems.into_iter().filter(|own| !is_shared(own)).collect()
+}
+
+/// If `other` is a fitter server than `member`, returns the problems that make the difference. Of
+/// the problems of `member`, only `counted` are considered, from the impact `least` up.
+fn compare<'a>(
+    member: &Member,
+    counted: &[&'a Problem],
+    other: &Member,
+    least: Impact,
+) -> Option<Vec<&'a Problem>> {
+    let own = not_shared(counted.iter().copied(), other);
+    let others = score(&not_shared(&other.report.problems, member), least);
+    let is_usable = !other.report.is_witness && other.id != member.id && others[0] == 0;
+    (is_usable && others < score(&own, least)).then_some(own)
+}
+
+/// Returns the problem with the worst impact. Of those, a root cause is preferred.
+fn worst(problems: &[&Problem]) -> Option<Problem> {
+    let rank = |p: &&&Problem| (p.impact(), problem::ROOT_CAUSES.contains(&p.cause.as_str()));
+    problems.iter().rev().max_by_key(rank).map(|p| (*p).clone())
+}
+
+/// Measures for how long each problem has been seen without interruption.
+#[derive(Debug, Default)]
+struct Timers {
+    since: BTreeMap<(MemberId, String, String), MonoTime>,
+    seen: BTreeSet<(MemberId, String, String)>,
+}
+
+impl Timers {
+    /// Records that `member` has these problems now, and returns those that have lasted for their
+    /// delay.
+    fn lasting<'a>(
+        &mut self,
+        now: MonoTime,
+        member: MemberId,
+        mut problems: Vec<&'a Problem>,
+    ) -> Vec<&'a Problem> {
+        problems.retain(|problem| {
+            let key = (member, problem.cause.clone(), problem.subject.clone());
+            let since = *self.since.entry(key.clone()).or_insert(now);
+            self.seen.insert(key);
+            now.since(since) >= Duration::from_millis(problem.delay_ms.into())
+        });
+        problems
+    }
+
+    /// Resets the timers of the problems that were not seen since the last call.
+    fn end_round(&mut self) {
+        let seen = std::mem::take(&mut self.seen);
+        self.since.retain(|key, _| seen.contains(key));
+    }
+}
+
+/// Turns successive assessments into verdicts.
+#[derive(Debug, Default)]
+pub(super) struct Judge {
+    /// For how long each problem has existed.
+    existing: Timers,
+    /// For how long each problem has put its server behind another.
+    deciding: Timers,
+}
+
+impl Judge {
+    /// Returns the verdict of the member `local` on the assessed `members`.
+    pub(super) fn judge(&mut self, now: MonoTime, local: MemberId, members: &[Member]) -> Verdict {
+        let mut verdict = Verdict::default();
+        for member in members {
+            let all: Vec<&Problem> = member.report.problems.iter().collect();
+            let shown = most_telling(self.existing.lasting(now, member.id, all.clone()));
+            if !shown.is_empty() {
+                verdict.problems.insert(member.id, shown);
+            }
+            let deciding: Vec<&Problem> = members
+                .iter()
+                .filter_map(|other| compare(member, &all, other, Impact::CannotLead))
+                .flatten()
+                .collect();
+            let counted: Vec<&Problem> = all
+                .into_iter()
+                .filter(|problem| deciding.contains(problem))
+                .collect();
+            let counted = self.deciding.lasting(now, member.id, counted);
+            let unfit_reason = members
+                .iter()
+                .find_map(|other| worst(&compare(member, &counted, other, Impact::Degraded)?));
+            if unfit_reason.is_some() {
+                let endpoint = member.report.api_endpoint.parse().ok();
+                verdict.unfit.insert(member.id, endpoint);
+            }
+            if member.id == local {
+                verdict.unfit_reason = unfit_reason;
+                verdict.successors = successors(member, &counted, members);
+                verdict.has_wrong_clock = deciding.iter().any(|p| p.cause == problem::CLOCK);
+                verdict.has_wrong_keys = has_wrong_keys(member, members);
+            }
+        }
+        self.existing.end_round();
+        self.deciding.end_round();
+        verdict
+    }
+}
+
+/// Returns the fittest of the voters that are fitter than `member`.
+fn successors(
+    member: &Member,
+    counted: &[&Problem],
+    members: &[Member],
+) -> Option<(Vec<MemberId>, Problem)> {
+    let total = |other: &Member| {
+        let problems: Vec<&Problem> = other.report.problems.iter().collect();
+        score(&problems, Impact::CannotLead)
+    };
+    let fitter: Vec<(&Member, Vec<&Problem>)> = members
+        .iter()
+        .filter(|other| other.is_voter)
+        .filter_map(|other| Some((other, compare(member, counted, other, Impact::CannotLead)?)))
+        .collect();
+    let (best, reasons) = fitter.iter().min_by_key(|(other, _)| total(other))?;
+    let fittest = fitter
+        .iter()
+        .filter(|(other, _)| total(other) == total(best));
+    Some((
+        fittest.map(|(other, _)| other.id).collect(),
+        worst(reasons)?,
+    ))
+}
+
+/// A server with the wrong keys must not write even if the others are unfit for other reasons.
+fn has_wrong_keys(member: &Member, members: &[Member]) -> bool {
+    let differs = |member: &Member| {
+        let mut problems = member.report.problems.iter();
+        problems.any(|p| p.cause == problem::SETTINGS && p.subject == settings::ENCRYPTION)
+    };
+    let mut servers = members.iter().filter(|other| !other.report.is_witness);
+    differs(member) && !servers.all(differs)
+}
+
+/// Leaves out the symptoms that another problem of the same member explains.
+fn most_telling(mut problems: Vec<&Problem>) -> Vec<Problem> {
+    let has = |cause| problems.iter().any(|p| p.cause == cause);
+    let lacks_descriptors = has(problem::FILE_DESCRIPTORS);
+    // Certificates are not valid at a wrong time. Few errors say which of the two was the cause.
+    let fails_calls = lacks_descriptors || has(problem::CLOCK);
+    problems.retain(|p| !fails_calls || !problem::DEPENDENCIES.contains(&p.cause.as_str()));
+    if lacks_descriptors {
+        let quotes_shortage = |p: &Problem| p.description.contains(Errno::EMFILE.desc());
+        problems.retain(|p| p.cause == problem::FILE_DESCRIPTORS || !quotes_shortage(p));
+    }
+    let has_root_cause = problems.iter().any(|p| {
+        p.impact() >= Impact::Degraded && problem::ROOT_CAUSES.contains(&p.cause.as_str())
+    });
+    let first_symptom = problem::SYMPTOMS
+        .iter()
+        .find_map(|cause| problems.iter().find(|p| p.cause == *cause))
+        .filter(|_| !has_root_cause);
+    let others = problems
+        .iter()
+        .filter(|p| !problem::SYMPTOMS.contains(&p.cause.as_str()));
+    first_symptom
+        .into_iter()
+        .chain(others)
+        .map(|p| (*p).clone())
+        .collect()
+}
+
+/// Limits how often a server gives up leadership, in case leading is what makes a server unfit.
+#[derive(Debug, Default)]
+pub(super) struct TransferCooldown {
+    last_transfer: Option<(MonoTime, Duration)>,
+}
+
+impl TransferCooldown {
+    pub(super) fn has_expired(&self, now: MonoTime) -> bool {
+        self.last_transfer
+            .is_none_or(|(at, cooldown)| now.since(at) >= cooldown)
+    }
+
+    pub(super) fn record_transfer(&mut self, now: MonoTime) {
+        let cooldown = match self.last_transfer {
+            Some((at, cooldown)) if now.since(at) < cooldown * 2 => cooldown * 2,
+            _ => MIN_TRANSFER_COOLDOWN,
+        };
+        self.last_transfer = Some((now, cooldown.min(MAX_TRANSFER_COOLDOWN)));
+    }
+}

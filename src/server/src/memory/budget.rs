@@ -1,0 +1,98 @@
+//! Divides a server's memory budget between its consumers. The remainder is for the cached objects.
+
+use kontiki_apiserver::MemoryAllowance;
+use kontiki_proto::memory::Limits;
+use kontiki_store::config::buffers::BufferSizes;
+
+/// Watch events are kept up to this size under any pressure. A watcher that keeps up needs no more.
+const MIN_EVENT_BYTES: usize = 4 << 20;
+
+/// One request at a time gets this much under any pressure, so that objects can still be deleted.
+const MIN_FREE_BYTES: usize = 24 << 20;
+
+/// A server's memory budget in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Budget(pub(super) u64);
+
+/// Memory pressure, by the used share of the budget.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Pressure {
+    None,
+    /// From 80%: caches shrink to their minimum.
+    High,
+    /// From 95%, if objects take more than a fifth of the budget: creates are rejected.
+    Critical,
+}
+
+impl Budget {
+    pub(super) fn pressure(self, used: u64, objects: u64) -> Pressure {
+        match used.saturating_mul(100) / self.0.max(1) {
+            ..80 => Pressure::None,
+            // Checking the objects' share lets creates resume once objects are deleted, even if the
+            // allocator keeps the memory.
+            95.. if objects > self.0 / 5 => Pressure::Critical,
+            _ => Pressure::High,
+        }
+    }
+
+    pub(super) fn store_buffers(self) -> BufferSizes {
+        BufferSizes::with_budget(self.0 / 16)
+    }
+
+    /// Returns how much the controllers may need for the unusually large objects of one namespace.
+    pub(super) fn namespace_bytes(self) -> usize {
+        to_usize(self.0 / 8)
+    }
+
+    pub(super) fn api_allowance(self, pressure: Pressure) -> MemoryAllowance {
+        let share = if pressure == Pressure::None {
+            self.0 / 32
+        } else {
+            0
+        };
+        MemoryAllowance {
+            event_bytes: to_usize(share).max(MIN_EVENT_BYTES),
+            exhausted: pressure == Pressure::Critical,
+        }
+    }
+
+    /// Returns the limits for clients while the process uses this much memory. They leave the last
+    /// fifth alone, because the allocator keeps what large requests have freed for a second.
+    pub(super) fn client_limits(self, used: u64) -> Limits {
+        let normal = Limits::for_process(self.0);
+        let free = to_usize((self.0 / 5 * 4).saturating_sub(used));
+        Limits {
+            open: if free > 0 {
+                normal.open
+            } else {
+                normal.open / 4
+            },
+            work: (free / 2).clamp(normal.work / 4, normal.work),
+            free: free.max(normal.request / 8).max(MIN_FREE_BYTES),
+            ..normal
+        }
+    }
+}
+
+fn to_usize(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn caches_shrink_before_creates_are_rejected() {
+        let budget = Budget(1000 << 20);
+        let [normal, high, critical] = [799, 800, 950]
+            .map(|used| budget.api_allowance(budget.pressure(used << 20, 500 << 20)));
+        assert!(high.event_bytes < normal.event_bytes);
+        assert!(budget.client_limits(800 << 20).work < budget.client_limits(500 << 20).work);
+        assert_eq!(
+            [normal.exhausted, high.exhausted, critical.exhausted],
+            [false, false, true]
+        );
+        assert_eq!(budget.pressure(990 << 20, 0), Pressure::High);
+    }
+}

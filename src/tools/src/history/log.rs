@@ -1,0 +1,137 @@
+//! `kontiki history`: lists changes, with their times, users and diffs.
+
+use anyhow::Result;
+use clap::{Args, ValueEnum};
+use kontiki_cluster::moment::Moment;
+
+use super::args::{self, ReadArgs};
+use super::client::{Change, HistoryClient};
+use super::object::ObjectId;
+use super::render::{self, DiffOptions};
+
+/// Arguments of `kontiki history`.
+#[derive(Debug, Args)]
+pub struct HistoryArgs {
+    /// An object such as deployment/web, whose changes are shown with their diffs. A kind, or
+    /// nothing, lists the changes of many objects
+    #[arg(value_name = "KIND[/NAME]")]
+    target: Option<String>,
+
+    /// Name of the object, if it does not follow the kind after a slash
+    name: Option<String>,
+
+    /// Show only changes after this time, or of at most this age, such as 10m
+    #[arg(long, value_name = "TIME")]
+    since: Option<Moment>,
+
+    /// Number of most recent changes to show. 0 shows all
+    #[arg(long, value_name = "COUNT", default_value_t = 20)]
+    last: usize,
+
+    /// Include status updates, and what controllers do to the objects that they own
+    #[arg(long)]
+    routine: bool,
+
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Output::Text)]
+    output: Output,
+
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Output {
+    /// Diffs for one object, and a table otherwise
+    Text,
+    /// A JSON array of changes
+    Json,
+}
+
+pub async fn run(args: &HistoryArgs) -> Result<()> {
+    let client = HistoryClient::connect(&args.read.kube).await?;
+    let namespace = args.read.namespace(&client);
+    let target = match &args.target {
+        Some(target) => {
+            let argument = args::with_name(target, args.name.as_deref());
+            client.resolve(&argument, namespace).await?.id
+        }
+        None => ObjectId::new("", "", namespace, ""),
+    };
+    let range = args::range(&client, args.since, args.routine)?;
+    let mut changes = Vec::new();
+    let mut has_more = false;
+    let collect = |change| {
+        has_more = args.last > 0 && changes.len() == args.last;
+        changes.extend((!has_more).then_some(change));
+        !has_more
+    };
+    client.visit(&target, range, collect).await?;
+    changes.reverse();
+    if has_more {
+        eprintln!("there are earlier changes: raise --last to see them");
+    }
+    match args.output {
+        Output::Json => print_json(changes, args.read.show_secrets),
+        Output::Text if changes.is_empty() => {
+            let scope = match target.namespace.as_str() {
+                "" => String::new(),
+                namespace => format!(" in namespace {namespace}"),
+            };
+            let hint = if args.routine {
+                ""
+            } else {
+                "; --routine shows more"
+            };
+            let since = range.since.unwrap_or(client.complete_since);
+            let kinds = if target.resource.is_empty() {
+                " to the kinds that you may list"
+            } else {
+                ""
+            };
+            eprintln!("no changes{kinds}{scope} since {since:.0}{hint}");
+            Ok(())
+        }
+        Output::Text if target.name.is_empty() => render::print(&format_table(&changes)),
+        Output::Text => changes
+            .iter()
+            .try_for_each(|change| print_diff(change, args)),
+    }
+}
+
+fn print_json(mut changes: Vec<Change>, show_secrets: bool) -> Result<()> {
+    for change in changes.iter_mut().filter(|_| !show_secrets) {
+        render::hide_secret(&mut change.before, &mut change.after);
+    }
+    render::print(&format!("{}\n", serde_json::to_string_pretty(&changes)?))
+}
+
+fn format_table(changes: &[Change]) -> String {
+    let header = ["REVISION", "TIME", "USER", "CHANGE", "OBJECT"].map(String::from);
+    let rows = changes.iter().map(|change| {
+        vec![
+            change.revision.to_string(),
+            change.time.clone(),
+            change.author(),
+            change.verb().into(),
+            change.id.to_string(),
+        ]
+    });
+    render::table(&Vec::from_iter([header.into()].into_iter().chain(rows)))
+}
+
+fn print_diff(change: &Change, args: &HistoryArgs) -> Result<()> {
+    let options = DiffOptions {
+        with_status: args.routine,
+        show_secrets: args.read.show_secrets,
+    };
+    let Change {
+        revision, time, id, ..
+    } = change;
+    render::print(&format!(
+        "revision {revision}, {time}: {} {} {id}\n{}\n",
+        change.author(),
+        change.verb(),
+        render::diff(&change.before, &change.after, options)?
+    ))
+}
