@@ -2,13 +2,14 @@
 //! buckets, which dashboards and alerts query.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kontiki_client::metrics::RequestMetrics;
 use kontiki_control::controllers::node::lifecycle::Zone;
 use kontiki_control::scheduler::SCHEDULER_NAME;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -112,7 +113,7 @@ pub struct NodeMetrics {
 impl NodeMetrics {
     /// Sets the gauges of these zones, and removes those of all others.
     pub(crate) fn set_zones(&self, zones: &BTreeMap<String, Zone>) {
-        let mut exported = self.zones.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut exported = self.zones.lock();
         for gone in exported.extract_if(.., |key| !zones.contains_key(key)) {
             let labels = &[("zone", gone)];
             self.health.remove(labels);

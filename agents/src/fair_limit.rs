@@ -5,8 +5,9 @@
 //! them as permits. Waiting groups take turns.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// The permits, shared between groups of type `G`.
@@ -80,7 +81,7 @@ impl<G: Ord + Clone> FairLimit<G> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<G>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn permit(&self, group: G) -> Permit<G> {

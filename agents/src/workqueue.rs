@@ -9,13 +9,14 @@
 //! not delay the reaction to a failed node or to a new Deployment.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::invariant::Invariant;
 use kontiki_base::limits;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::component_metrics::{QueueMetrics, QueueSeries};
@@ -176,8 +177,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner<K>> {
-        // Poisoning can be ignored: every update completes before any code that could panic.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Returns how long keys have been ready without a worker taking any. A long queue that moves
@@ -650,12 +650,12 @@ mod tests {
                     loop {
                         let key = q.next().await;
                         assert!(
-                            running.lock().unwrap().insert(key),
+                            running.lock().insert(key),
                             "key {key} is processed by two workers"
                         );
                         tokio::task::yield_now().await;
-                        *runs.lock().unwrap().entry(key).or_default() += 1;
-                        running.lock().unwrap().remove(&key);
+                        *runs.lock().entry(key).or_default() += 1;
+                        running.lock().remove(&key);
                         q.done(&key);
                     }
                 })
@@ -674,7 +674,7 @@ mod tests {
         })
         .await
         .unwrap();
-        assert_eq!(runs.lock().unwrap().len(), 50);
+        assert_eq!(runs.lock().len(), 50);
         workers.iter().for_each(tokio::task::JoinHandle::abort);
     }
 }

@@ -1,10 +1,10 @@
 //! Tracks whether the calls to something outside the process succeed.
 
 use std::fmt::Display;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::Env;
+use parking_lot::Mutex;
 
 /// A call that has not been answered after this time counts as a failure until it succeeds.
 pub const MAX_SILENCE: Duration = Duration::from_secs(4);
@@ -18,12 +18,12 @@ impl DependencyHealth {
     /// Returns why the dependency is failing, or `None` if it works or has not been called.
     pub fn failure(&self) -> Option<String> {
         let failure = self.0.lock();
-        failure.unwrap_or_else(PoisonError::into_inner).clone()
+        failure.clone()
     }
 
     /// Records a failure, or with `None` that there is none.
     pub fn set_failure(&self, failure: Option<String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        *self.0.lock() = failure;
     }
 
     /// Runs a call and records its outcome. The call needs a deadline of its own.

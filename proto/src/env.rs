@@ -4,12 +4,12 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures::FutureExt as _;
 use kontiki_base::BoxFuture;
 use kontiki_base::env::{Abort, Env, MonoTime, Task, WallMs};
+use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// An [`Env`] backed by tokio and the host's clocks.
@@ -58,7 +58,7 @@ static TASK_PANICS: Mutex<BTreeMap<&str, u64>> = Mutex::new(BTreeMap::new());
 /// Returns how many tasks of this process have panicked, by task name.
 pub fn task_panics() -> BTreeMap<&'static str, u64> {
     let panics = TASK_PANICS.lock();
-    panics.unwrap_or_else(PoisonError::into_inner).clone()
+    panics.clone()
 }
 
 /// Returns the message of a caught panic.
@@ -72,7 +72,7 @@ pub fn panic_message(payload: &(dyn Any + Send)) -> &str {
 /// Logs the panic of a task, and counts it in [`task_panics`].
 pub fn record_task_panic(task: &'static str, payload: &(dyn Any + Send)) {
     tracing::error!(task, panic = panic_message(payload), "a task panicked");
-    let mut panics = TASK_PANICS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut panics = TASK_PANICS.lock();
     *panics.entry(task).or_default() += 1;
 }
 

@@ -6,11 +6,12 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_base::env::{Env as _, MonoTime};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::dependency::MAX_SILENCE;
@@ -168,8 +169,7 @@ impl LineWriter {
         let mut queue = self.0.lock();
         let last = queue.last_ticket();
         while let Some(remaining) = queue.time_to_wait(last, self.0.clock.now_mono())? {
-            let woken = self.0.attempted.wait_timeout(queue, remaining);
-            queue = woken.unwrap_or_else(PoisonError::into_inner).0;
+            self.0.attempted.wait_for(&mut queue, remaining);
         }
         Ok(())
     }
@@ -204,7 +204,7 @@ impl Drop for LineWriter {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     fn run(&self, mut write: impl FnMut(&[u8]) -> io::Result<()>) {
@@ -230,8 +230,8 @@ impl Shared {
     /// Waits for a line. Returns `None` once the queue is closed and no more can be written.
     fn next_line(&self) -> Option<Bytes> {
         let is_idle = |queue: &mut Queue| queue.lines.is_empty() && !queue.is_closed;
-        let queue = self.queued.wait_while(self.lock(), is_idle);
-        let queue = queue.unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.lock();
+        self.queued.wait_while(&mut queue, is_idle);
         if queue.is_closed && queue.last_error.is_some() {
             return None;
         }

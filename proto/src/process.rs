@@ -131,8 +131,9 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
     use std::task::Waker;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -144,18 +145,18 @@ mod tests {
 
     impl Process for FakeProcess {
         fn admit(&self, _: &mut Queued, cx: &mut Context<'_>) -> bool {
-            self.paused.lock().unwrap().as_mut().is_none_or(|parked| {
+            self.paused.lock().as_mut().is_none_or(|parked| {
                 parked.push(cx.waker().clone());
                 false
             })
         }
 
         fn began(&self, _task: AbortHandle) {
-            self.tasks.lock().unwrap().0 += 1;
+            self.tasks.lock().0 += 1;
         }
 
         fn ended(&self) {
-            self.tasks.lock().unwrap().1 += 1;
+            self.tasks.lock().1 += 1;
         }
 
         fn random_u64(&self) -> u64 {
@@ -182,21 +183,20 @@ mod tests {
         });
         assert_eq!(inner.await.unwrap(), Some(4));
         assert!(current().is_none());
-        assert_eq!(*fake.tasks.lock().unwrap(), (2, 2));
+        assert_eq!(*fake.tasks.lock(), (2, 2));
         assert_eq!(spawn(async { current().is_none() }).await.ok(), Some(true));
     }
 
     #[tokio::test]
     async fn paused_process_does_not_poll_its_tasks() {
         let fake = Arc::new(FakeProcess::default());
-        *fake.paused.lock().unwrap() = Some(Vec::new());
+        *fake.paused.lock() = Some(Vec::new());
         let (tx, mut rx) = tokio::sync::oneshot::channel();
         let task = spawn_in(fake.clone(), async { tx.send(()).unwrap() });
         tokio::task::yield_now().await;
         assert!(rx.try_recv().is_err() && !task.is_finished());
         fake.paused
             .lock()
-            .unwrap()
             .take()
             .unwrap()
             .into_iter()

@@ -2,7 +2,7 @@
 //! that runs the real state machine in memory.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use kontiki_mvcc::{
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::store::{MemberObservations, Replaced, Silent};
 use kontiki_proto::trace::TraceContext;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::auth::{TokenProvider, TokenStore};
@@ -93,11 +94,11 @@ impl FakeConsensus {
 
     /// Makes the next proposal or promotion fail with `error`.
     pub(crate) fn fail_next(&self, error: KvError) {
-        *self.next_error.lock().unwrap() = Some(error);
+        *self.next_error.lock() = Some(error);
     }
 
     fn apply_commands(&self, commands: &[Command]) -> Vec<Outcome> {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         state.index = state.index.next();
         let position = LogPos {
             term: self.status.borrow().term,
@@ -158,7 +159,7 @@ impl FakeConsensus {
 
 impl ViewSource for FakeConsensus {
     fn view(&self) -> Box<dyn View + Send> {
-        Box::new(self.state.lock().unwrap().view.clone())
+        Box::new(self.state.lock().view.clone())
     }
 
     fn size(&self) -> u64 {
@@ -175,7 +176,7 @@ impl Consensus for FakeConsensus {
         if self.partitioned.load(Ordering::Relaxed) {
             return Box::pin(std::future::pending());
         }
-        if let Some(error) = self.next_error.lock().unwrap().take() {
+        if let Some(error) = self.next_error.lock().take() {
             return Box::pin(async { Err(error) });
         }
         let outcomes = self.apply_commands(&commands);
@@ -184,7 +185,7 @@ impl Consensus for FakeConsensus {
 
     fn read_barrier(&self) -> BoxFuture<'static, Result<(), KvError>> {
         let partitioned = self.partitioned.load(Ordering::Relaxed);
-        let unapplied = std::mem::take(&mut *self.unapplied.lock().unwrap());
+        let unapplied = std::mem::take(&mut *self.unapplied.lock());
         if !unapplied.is_empty() {
             self.apply_commands(&unapplied);
         }
@@ -248,7 +249,7 @@ impl MembershipApi for FakeConsensus {
         id: MemberId,
         _require_caught_up: bool,
     ) -> BoxFuture<'static, Result<(), KvError>> {
-        if let Some(error) = self.next_error.lock().unwrap().take() {
+        if let Some(error) = self.next_error.lock().take() {
             return Box::pin(async { Err(error) });
         }
         self.status.send_modify(|s| {
@@ -265,7 +266,7 @@ impl MembershipApi for FakeConsensus {
     }
 
     fn reachable_members(&self) -> BoxFuture<'static, Vec<MemberId>> {
-        let unreachable_ids = self.unreachable.lock().unwrap().clone();
+        let unreachable_ids = self.unreachable.lock().clone();
         let reachable_ids: Vec<_> = self
             .status
             .borrow()

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_proto::dra::dra_plugin_server::{DraPlugin, DraPluginServer};
@@ -16,6 +16,7 @@ use kontiki_proto::plugin::{
 };
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run;
+use parking_lot::Mutex;
 use serde_json::json;
 use tonic::{Request, Response, Status};
 
@@ -170,7 +171,7 @@ impl DraPlugin for DraDriver {
             spec.to_string(),
         )
         .unwrap();
-        self.prepared.lock().unwrap().push(name);
+        self.prepared.lock().push(name);
         Ok(Response::new(NodePrepareResourcesResponse {
             claims: [(
                 uid,
@@ -188,7 +189,7 @@ impl DraPlugin for DraDriver {
         request: Request<NodeUnprepareResourcesRequest>,
     ) -> RpcResult<NodeUnprepareResourcesResponse> {
         let Claim { uid, name, .. } = request.into_inner().claims.remove(0);
-        self.prepared.lock().unwrap().retain(|claim| *claim != name);
+        self.prepared.lock().retain(|claim| *claim != name);
         Ok(Response::new(NodeUnprepareResourcesResponse {
             claims: [(uid, NodeUnprepareResourceResponse::default())].into(),
         }))
@@ -265,14 +266,13 @@ fn released_device_is_allocated_to_next_pod() {
         driver
             .prepared
             .lock()
-            .unwrap()
             .iter()
             .all(|claim| claim.starts_with("second-"))
     );
     cluster.kubectl("delete pod second");
     eventually("all claims are deleted and unprepared", || {
         cluster.kubectl("get resourceclaims -o name").is_empty()
-            && driver.prepared.lock().unwrap().is_empty()
+            && driver.prepared.lock().is_empty()
     });
 }
 
@@ -316,7 +316,7 @@ fn containers_get_extended_resources_until_a_taint_evicts_their_pod() {
         "get pod train -o jsonpath={.status.extendedResourceClaimStatus.resourceClaimName}";
     cluster.kubectl(r#"patch pod train --subresource=status --type=merge -p {"status":{"extendedResourceClaimStatus":null}}"#);
     let claim_name = cluster.kubectl(claim_name);
-    assert!(driver.prepared.lock().unwrap().contains(&claim_name));
+    assert!(driver.prepared.lock().contains(&claim_name));
 
     let condition = "get devicetaintrule repair -o jsonpath={.status.conditions[0].message}";
     cluster.apply(&TAINT_RULE.replace("EFFECT", "None"));
@@ -327,7 +327,7 @@ fn containers_get_extended_resources_until_a_taint_evicts_their_pod() {
         cluster
             .kubectl("get pods,resourceclaims -o name")
             .is_empty()
-            && driver.prepared.lock().unwrap().is_empty()
+            && driver.prepared.lock().is_empty()
     });
     cluster.wait_for_output(usage, "0 0 0");
 

@@ -8,7 +8,7 @@
 
 use std::error::Error as _;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_proto::api;
@@ -18,6 +18,7 @@ use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_tests::Cluster;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -125,7 +126,7 @@ impl Load {
                 Ok(Ok(_)) if std::mem::take(&mut drops_response) => continue,
                 Ok(Ok(object)) => {
                     let created = identify(object.get_ref());
-                    self.created.lock().unwrap().push(created);
+                    self.created.lock().push(created);
                     break;
                 }
                 // Only the errors of the connection have a source.
@@ -212,7 +213,7 @@ fn retries_through_leader_kills_create_each_object_once() {
             stored.len()
         );
         assert_eq!(stored.len(), creates);
-        let mut received = std::mem::take(&mut *load.created.lock().unwrap());
+        let mut received = std::mem::take(&mut *load.created.lock());
         stored.sort();
         received.sort();
         assert!(stored == received, "a client has received another object");

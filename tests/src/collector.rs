@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
@@ -13,6 +13,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 };
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
+use parking_lot::Mutex;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
@@ -78,23 +79,20 @@ impl TraceService for SpanReceiver {
                 .into_iter()
                 .flat_map(|scope| scope.spans)
             {
-                self.0
-                    .lock()
-                    .expect("the lock should not be poisoned")
-                    .push(Span {
-                        name: span.name,
-                        instance: instance.clone(),
-                        trace_id: span
-                            .trace_id
-                            .as_slice()
-                            .try_into()
-                            .map_err(|_| Status::invalid_argument("trace id"))?,
-                        id: id(&span.span_id),
-                        parent_id: id(&span.parent_span_id),
-                        start: span.start_time_unix_nano,
-                        end: span.end_time_unix_nano,
-                        attributes: attribute_map(span.attributes),
-                    });
+                self.0.lock().push(Span {
+                    name: span.name,
+                    instance: instance.clone(),
+                    trace_id: span
+                        .trace_id
+                        .as_slice()
+                        .try_into()
+                        .map_err(|_| Status::invalid_argument("trace id"))?,
+                    id: id(&span.span_id),
+                    parent_id: id(&span.parent_span_id),
+                    start: span.start_time_unix_nano,
+                    end: span.end_time_unix_nano,
+                    attributes: attribute_map(span.attributes),
+                });
             }
         }
         Ok(Response::new(ExportTraceServiceResponse {
@@ -141,7 +139,7 @@ impl Collector {
 
     /// Returns the spans of one trace that have been received so far.
     pub fn trace(&self, id: [u8; 16]) -> Trace {
-        let spans = self.spans.lock().expect("the lock should not be poisoned");
+        let spans = self.spans.lock();
         let mut spans: Vec<Span> = spans
             .iter()
             .filter(|span| span.trace_id == id)

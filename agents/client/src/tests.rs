@@ -1,7 +1,7 @@
 //! Tests of the client's timeouts, retries and event queues, against mock servers and with a paused
 //! clock.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime, Task, WallMs};
@@ -9,6 +9,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{BoxFuture, Code, Uid, limits};
 use kontiki_model::Kind;
 use kontiki_model::plan::{EventType, Regarding};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -55,7 +56,7 @@ impl ApiTransport for Servers {
         let requests = self.0.clone();
         let serve = move |request: http::Request<tonic::body::Body>| {
             let path = request.uri().path();
-            requests.lock().unwrap().push(path.to_owned());
+            requests.lock().push(path.to_owned());
             let (delay, status) = if path.ends_with("/Get") {
                 (read, Status::not_found(""))
             } else {
@@ -89,7 +90,7 @@ async fn write_to(endpoints: &[&str]) -> (Code, u64, usize, usize) {
     let mut codes = writes.join_all().await;
     codes.dedup();
     assert_eq!(codes.len(), 1, "{codes:?}");
-    let requests = servers.0.lock().unwrap();
+    let requests = servers.0.lock();
     let reads = requests.iter().filter(|p| p.ends_with("/Get")).count();
     let seconds = started.elapsed().as_secs();
     (codes[0], seconds, requests.len() - reads, reads)
@@ -124,7 +125,7 @@ impl ApiTransport for BrokenWebhook {
         let calls = self.0.clone();
         let url = url.to_owned();
         Some(Channel::new(tower::service_fn(move |_| {
-            calls.lock().unwrap().push(url.clone());
+            calls.lock().push(url.clone());
             let metadata = std::collections::HashMap::new();
             let details = ErrorDetails::with_error_info(Code::Internal.reason(), "", metadata);
             let message = "failed calling webhook \"w\"";
@@ -148,7 +149,7 @@ async fn write_whose_webhook_fails_gets_one_attempt_on_the_next_server() {
         let error = client.create(Kind::Pod, &pod).await.unwrap_err();
         assert!(error.is_failed_webhook_call(), "{error}");
     }
-    assert_eq!(*transport.0.lock().unwrap(), ["a", "b", "a", "b"]);
+    assert_eq!(*transport.0.lock(), ["a", "b", "a", "b"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -164,7 +165,7 @@ async fn backlog_of_one_component_neither_delays_nor_drops_the_events_of_another
     let dropped = Counter::default();
     let (recorder, writer) = Recorder::new(client, env, dropped.clone());
     let writer = tokio::spawn(writer);
-    let writes = || servers.0.lock().unwrap().len();
+    let writes = || servers.0.lock().len();
 
     // The scheduler has one event in flight, a full queue, and one event too many.
     let backlog = std::iter::repeat_n("scheduler", limits::MAX_QUEUED_EVENTS + 2);

@@ -4,10 +4,11 @@
 //! supplies a channel that sends requests over its own network, and all code above it runs
 //! unchanged.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_proto::client::{ClientTls, secured};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::transport::Endpoint;
@@ -158,7 +159,7 @@ impl ServerPool {
 
     /// Returns the channels for the current config. There is always at least one.
     pub fn current(&self) -> Channels {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         if let Some(latest) = self.config.latest()
             && !cached
                 .1

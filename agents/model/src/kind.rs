@@ -8,9 +8,9 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::sync::{Mutex, PoisonError};
 
 use kontiki_base::limits;
+use parking_lot::Mutex;
 
 /// Which objects of a kind the cluster state caches in full, in addition to their metadata in the
 /// [owner graph](crate::cluster_state::OwnerGraph).
@@ -344,10 +344,8 @@ fn registrations<'a>(
     index.get(&(group, name)).map_or(&[], Vec::as_slice)
 }
 
-fn lock_registry() -> std::sync::MutexGuard<'static, Registry> {
-    // The code that mutates the registry cannot panic, so a poisoned lock still guards consistent
-    // data.
-    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_registry() -> parking_lot::MutexGuard<'static, Registry> {
+    REGISTRY.lock()
 }
 
 impl fmt::Display for Kind {

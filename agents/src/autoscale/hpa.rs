@@ -5,7 +5,7 @@
 //! few seconds.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::autoscaling::v1::Scale;
@@ -27,6 +27,7 @@ use kontiki_control::autoscale::hpa::{
 use kontiki_control::plan::{EventType, PatchType, Regarding};
 use kontiki_control::{Kind, meta, selector};
 use kontiki_proto::supervisor::restart_on_panic;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio::sync::{Notify, Semaphore};
 
@@ -68,9 +69,7 @@ struct TermContext {
 
 impl TermContext {
     fn selectors(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, LabelSelector>> {
-        self.selectors
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.selectors.lock()
     }
 }
 

@@ -2,12 +2,13 @@
 //! cloud provider.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use kontiki_base::object::ObjectKey;
 use kontiki_base::problem::Problem;
 use kontiki_control::autoscale::hpa::Journal;
 use kontiki_proto::dependency::DependencyHealth;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::provider::CloudProvider;
 use super::usage::UsageStore;
@@ -41,10 +42,10 @@ impl AutoscalerState {
     }
 
     pub(crate) fn usage(&self) -> MutexGuard<'_, UsageStore> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 
     pub(crate) fn journals(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Journal>> {
-        self.journals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.journals.lock()
     }
 }

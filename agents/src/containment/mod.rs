@@ -19,8 +19,8 @@ mod tests;
 mod work;
 
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -33,6 +33,7 @@ use kontiki_control::plan::{EventType, Regarding};
 use kontiki_proto::env::panic_message;
 pub use overrun::Overrun;
 use overrun::Running;
+use parking_lot::{Mutex, MutexGuard};
 use quarantine::{Cause, Quarantine};
 pub(crate) use work::Work;
 
@@ -76,8 +77,7 @@ impl Containment {
     }
 
     fn lock(&self) -> MutexGuard<'_, Quarantine> {
-        let quarantine = self.quarantine.lock();
-        quarantine.unwrap_or_else(PoisonError::into_inner)
+        self.quarantine.lock()
     }
 
     /// See [`FAULT_INJECTION_VARIABLE`].

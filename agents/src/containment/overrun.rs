@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::Revision;
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::object::ObjectKey;
 use kontiki_control::cluster_state::ObjectId;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::work::Work;
@@ -90,7 +91,7 @@ impl Drop for RunningGuard<'_> {
 
 impl Running {
     fn lock(&self) -> MutexGuard<'_, Slots> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn insert(&self, work: Arc<Work>) -> RunningGuard<'_> {

@@ -5,7 +5,7 @@
 //! key, and finishes that plan alongside.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -18,6 +18,7 @@ use kontiki_control::controllers::{Input, PlanFailure, ReconcileRequest};
 use kontiki_control::plan::{Plan, Verb};
 use kontiki_proto::supervisor::restart_on_panic;
 use kontiki_proto::trace::names;
+use parking_lot::Mutex;
 use tracing::Instrument as _;
 
 use super::executor::{PlanExecutor, PlanResult, StopReason};
@@ -146,10 +147,8 @@ impl Runner {
 
     fn reconcile_states(
         &self,
-    ) -> std::sync::MutexGuard<'_, BTreeMap<ReconcileRequest, ReconcileState>> {
-        self.reconcile_states
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    ) -> parking_lot::MutexGuard<'_, BTreeMap<ReconcileRequest, ReconcileState>> {
+        self.reconcile_states.lock()
     }
 
     /// Drops per-key state that no longer affects a reconcile. Keys of deleted objects are never

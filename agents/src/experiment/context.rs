@@ -1,6 +1,6 @@
 //! What the injections and probes of one run share: its settings, clock and state.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kontiki_base::BoxFuture;
@@ -10,6 +10,7 @@ use kontiki_experiment::probe::Failure;
 use kontiki_experiment::spec::Spec;
 use kontiki_experiment::status::{Run, Sample};
 use kontiki_experiment::validate::Scope;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// What a run needs from the program that it is part of.
@@ -79,7 +80,7 @@ impl RunContext {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, Run> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) async fn save(&self) {
@@ -91,14 +92,13 @@ impl RunContext {
     /// Makes this moment the start of the run.
     pub(super) fn start_clock(&self) {
         let env = &self.config.env;
-        *self.anchor.lock().unwrap_or_else(PoisonError::into_inner) =
-            (env.now_mono(), Duration::ZERO);
+        *self.anchor.lock() = (env.now_mono(), Duration::ZERO);
         self.state().start_epoch_ms = env.now_wall().0;
     }
 
     /// Returns the time since the start of the run.
     pub(super) fn now(&self) -> Duration {
-        let (moment, offset) = *self.anchor.lock().unwrap_or_else(PoisonError::into_inner);
+        let (moment, offset) = *self.anchor.lock();
         offset + self.config.env.now_mono().since(moment)
     }
 

@@ -1,7 +1,6 @@
 //! One injection of a fault: chooses its pods, renews its leases, and ends them.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -18,6 +17,7 @@ use kontiki_experiment::rng::PlanRng;
 use kontiki_experiment::spec::{Entry, Injection};
 use kontiki_experiment::status::{InjectionState, InjectionStatus, PodRef, millis};
 use kontiki_experiment::target::{ClientTarget, Count, PodTarget, Target};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::context::RunContext;
@@ -434,7 +434,7 @@ impl Injector<'_> {
                     .map_err(Into::into),
             );
         }
-        let blocked = blocked.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let blocked = blocked.into_inner();
         let blocked = blocked.map(|reason| Err(InjectError::Unavailable(reason)).into());
         blocked.into_iter().chain([progress]).collect()
     }
@@ -454,7 +454,7 @@ impl Injector<'_> {
                 Err(error) => reason = Some(error.to_string()),
             }
         }
-        *blocked.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+        *blocked.lock() = reason;
         Ok(evicted)
     }
 }

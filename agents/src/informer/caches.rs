@@ -3,9 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
-use std::sync::{
-    Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError,
-};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kontiki_base::env::Env;
@@ -19,6 +17,7 @@ use kontiki_control::cluster_state::{ClusterState, Delta, ObjectId, Settings};
 use kontiki_control::controllers::{self, Controller, ReconcileRequest};
 use kontiki_control::kind::CachePolicy;
 use kontiki_control::scheduler::Snapshot;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
 
 use super::feed_source::FeedSource;
@@ -157,18 +156,16 @@ impl Caches {
 
     /// Locks the cluster state for reading.
     pub fn state(&self) -> RwLockReadGuard<'_, ClusterState> {
-        // Poisoning can be ignored: reconciles only read, so a panic in one leaves the state
-        // intact.
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     pub(super) fn state_mut(&self) -> RwLockWriteGuard<'_, ClusterState> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 
     /// Locks the scheduler's snapshot.
-    pub fn snapshot(&self) -> std::sync::MutexGuard<'_, Snapshot> {
-        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn snapshot(&self) -> parking_lot::MutexGuard<'_, Snapshot> {
+        self.snapshot.lock()
     }
 
     /// Registers another component of this process that caches objects, so that their JSON is held in
@@ -203,11 +200,7 @@ impl Caches {
     /// See [`ClusterState::oversized_namespaces`]. Returns `None` instead of waiting for the lock,
     /// which a reconcile that hangs would block forever.
     pub fn oversized_namespaces(&self, limit: usize) -> Option<Vec<String>> {
-        match self.state.try_read() {
-            Ok(state) => Some(state.oversized_namespaces(limit)),
-            Err(TryLockError::Poisoned(state)) => Some(state.get_ref().oversized_namespaces(limit)),
-            Err(TryLockError::WouldBlock) => None,
-        }
+        Some(self.state.try_read()?.oversized_namespaces(limit))
     }
 
     /// Updates [`Self::memory_bytes`]. Visits every object.
@@ -221,9 +214,8 @@ impl Caches {
 
     /// Returns the status of the `Ready` condition of each node that is not ready. The status is
     /// empty if the node lacks the condition.
-    pub(crate) fn unready_nodes(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, String>> {
-        let nodes = self.unready_nodes.lock();
-        nodes.unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn unready_nodes(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, String>> {
+        self.unready_nodes.lock()
     }
 
     /// Packs idle objects ahead of time if many were unpacked recently.

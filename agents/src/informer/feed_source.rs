@@ -1,9 +1,8 @@
 //! The publisher of the node feed, which the informers update and the `Feed` streams read.
 
-use std::sync::{Mutex, PoisonError};
-
 use kontiki_client::feed::EncodedChunk;
 use kontiki_control::feed::Publisher;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 #[derive(Default)]
@@ -19,10 +18,7 @@ impl FeedSource {
     /// Calls `action` with the publisher. The caller must not hold the lock of the cluster state,
     /// because the publisher reads versions from it.
     pub(crate) fn with<T>(&self, action: impl FnOnce(&mut Publisher<EncodedChunk>) -> T) -> T {
-        let mut publisher = self
-            .publisher
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut publisher = self.publisher.lock();
         let result = action(&mut publisher);
         if publisher.has_staged_changes() {
             self.staged.notify_one();

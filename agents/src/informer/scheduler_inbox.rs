@@ -1,10 +1,10 @@
 //! Carries changes from the informers to the scheduling loop.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kontiki_base::object::ObjectKey;
 use kontiki_control::scheduler::ClusterEvent;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Maximum number of events that wait for the scheduler. Beyond that, they are replaced by one
@@ -29,7 +29,7 @@ pub(crate) struct Changes {
 
 impl Inbox {
     fn lock(&self) -> MutexGuard<'_, Option<Changes>> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.changes.lock()
     }
 
     /// Starts or stops recording. Stopping empties the inbox, because a new scheduler begins with

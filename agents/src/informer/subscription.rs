@@ -1,10 +1,11 @@
 //! Tells each node session which pods of its node have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// The pods of one node that have changed since its session last checked. Only keys are stored: the
@@ -18,7 +19,7 @@ pub struct PodSubscription {
 
 impl PodSubscription {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<(ObjectKey, Uid)>> {
-        self.dirty.lock().unwrap_or_else(PoisonError::into_inner)
+        self.dirty.lock()
     }
 
     fn add(&self, key: ObjectKey, uid: Uid) {
@@ -45,7 +46,7 @@ struct Registry {
 
 impl PodSubscriptions {
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Subscribes to changes of a node's pods. Dropping the result ends the subscription.

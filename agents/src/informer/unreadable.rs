@@ -2,13 +2,13 @@
 //! state of such an object, so the leader records a Warning event for it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::events::Recorder;
 use kontiki_control::Kind;
 use kontiki_control::plan::{EventType, Regarding};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of objects that wait for their event. Further objects are only logged and
 /// counted.
@@ -21,7 +21,7 @@ pub(crate) struct UnreadableObjects(Mutex<BTreeMap<(Kind, ObjectKey), (Uid, Stri
 
 impl UnreadableObjects {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(Kind, ObjectKey), (Uid, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn insert(&self, kind: Kind, key: ObjectKey, uid: Uid, error: String) {

@@ -3,7 +3,7 @@
 //! do not.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
@@ -12,6 +12,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_control::plan::{EventType, Plan, Regarding};
 use kontiki_control::scheduler::{self, Unschedulable};
 use kontiki_control::{Kind, meta};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::controller::executor::{PlanExecutor, StopReason};
 use crate::informer::Caches;
@@ -43,7 +44,7 @@ impl Reporter {
     }
 
     fn reports(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Report>> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reports.lock()
     }
 
     /// Queues a report. It causes no write if the pod's condition already gives the same reasons.

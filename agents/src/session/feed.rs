@@ -5,7 +5,7 @@
 //! takes a bounded share of the processor.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _, stream};
@@ -14,7 +14,9 @@ use kontiki_client::AbortOnDrop;
 use kontiki_client::feed::{EncodedChunk, to_messages};
 use kontiki_control::feed::{Checksums, OBSERVED_KINDS};
 use kontiki_proto::node::{FeedRequest, FeedUpdate};
-use tokio::sync::mpsc::{self, error::TrySendError};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::mpsc::{self};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -118,7 +120,7 @@ struct Sender {
 
 impl Sender {
     fn streams(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, UpdateSender>> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+        self.streams.lock()
     }
 
     async fn pause(&self, recipients: usize) {

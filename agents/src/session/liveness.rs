@@ -5,12 +5,13 @@
 //! from the time it became leader. So does a leader that regains its quorum.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::limits;
 use kontiki_proto::node::NodeUsage;
+use parking_lot::Mutex;
 
 /// The default interval between an agent's heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,18 +60,16 @@ impl Liveness {
     /// Records that other servers do not relay heartbeats to this one at present, because it is not
     /// a leader with a quorum.
     pub(super) fn record_gap(&self) {
-        *self.last_gap.lock().unwrap_or_else(PoisonError::into_inner) = self.env.now_mono();
+        *self.last_gap.lock() = self.env.now_mono();
     }
 
     /// Returns the last time at which a node's silence said nothing about that node.
     pub(crate) fn last_gap(&self) -> MonoTime {
-        *self.last_gap.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last_gap.lock()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Entry>> {
-        // Poisoning can be ignored: the map holds plain values, so a panic cannot leave it
-        // half-updated.
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Entry>> {
+        self.nodes.lock()
     }
 
     /// Records a heartbeat that arrived `age` ago. Returns false if the table is full and does not

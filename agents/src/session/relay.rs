@@ -4,7 +4,7 @@
 //! leader, and then the others.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::Term;
@@ -13,6 +13,7 @@ use kontiki_client::error::ConfigError;
 use kontiki_client::transport::ServerPool;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::{Beat, RelayRequest};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::config::SessionConfig;
@@ -63,8 +64,8 @@ impl HeartbeatRelay {
         })
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, State> {
+        self.state.lock()
     }
 
     /// Queues a node's heartbeat for the next relay. The size of the liveness table bounds the set.

@@ -5,7 +5,7 @@
 //! the leader therefore asks the other servers about it, over connections of its own.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -16,6 +16,7 @@ use kontiki_client::transport::{Channel, ServerPool};
 use kontiki_control::meta;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::{LivenessRequest, LivenessResponse, NodeReport};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::config::SessionConfig;
@@ -71,10 +72,7 @@ impl Reporter {
     pub(super) fn leading_for(&self) -> Option<Duration> {
         let now = self.caches.env.now_mono();
         let term = *self.leadership.borrow();
-        let mut since = self
-            .leading_since
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.leading_since.lock();
         if since.map(|(term, _)| term) != term {
             *since = term.map(|term| (term, now));
         }
@@ -82,7 +80,7 @@ impl Reporter {
     }
 
     pub(super) fn record_refusal(&self, node: &str) {
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.refusals.lock();
         if refusals.len() >= limits::MAX_LIVENESS_NODES {
             refusals.pop_first();
         }
@@ -93,7 +91,7 @@ impl Reporter {
     pub(super) fn report(&self, request: &LivenessRequest) -> LivenessResponse {
         let leading_ms = self.leading_for().map_or(0, |time| to_millis(time).max(1));
         let now = self.caches.env.now_mono();
-        let refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let refusals = self.refusals.lock();
         let report = |name: &String| {
             let last = self.liveness.last_except(name, request.except_boot);
             NodeReport {

@@ -6,7 +6,7 @@
 //! response, and [`SessionServer`] exchanges the two.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{BufMut as _, Bytes};
@@ -14,6 +14,7 @@ use futures::future::{FutureExt as _, Map};
 use futures::stream::{self, Empty, Stream, StreamExt as _};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
@@ -86,8 +87,7 @@ where
     fn call(&mut self, request: R) -> Self::Future {
         self.0.call(request).map(|Ok(mut response)| {
             let real = response.extensions_mut().remove::<RealBody>();
-            let take =
-                |body: RealBody| body.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let take = |body: RealBody| body.0.lock().take();
             if let Some(body) = real.and_then(take) {
                 *response.body_mut() = body;
             }

@@ -5,12 +5,12 @@
 //! keep the server from ever becoming ready.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::{Code, limits};
 use kontiki_client::ApiError;
 use kontiki_control::Kind;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
 
@@ -35,7 +35,7 @@ impl StartGate {
     }
 
     fn rejected(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.rejected.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rejected.lock()
     }
 
     pub(super) fn record_registration(&self, node: &str, error: Option<&ApiError>) {

@@ -4,8 +4,8 @@
 //! there are.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::Env;
@@ -16,6 +16,7 @@ use kontiki_client::transport::ServerPool;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::usage_request::Question;
 use kontiki_proto::node::{Sample, UsageRequest, UsageResponse};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tonic::Status;
 
@@ -66,10 +67,7 @@ impl UsageRelay {
     pub(super) fn enqueue(&self, node: &str, mut sample: Sample) {
         sample.node_name = node.to_owned();
         sample.pods.truncate(limits::MAX_PODS_PER_SAMPLE);
-        self.pending
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(node.to_owned(), sample);
+        self.pending.lock().insert(node.to_owned(), sample);
         self.sample_added.notify_one();
     }
 
@@ -78,9 +76,7 @@ impl UsageRelay {
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             self.sample_added.notified().await;
-            let mut pending =
-                std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner))
-                    .into_values();
+            let mut pending = std::mem::take(&mut *self.pending.lock()).into_values();
             while pending.len() > 0 {
                 let samples = pending.by_ref().take(MAX_BATCH_SAMPLES).collect();
                 if let Err(status) = self

@@ -15,8 +15,8 @@ mod rest;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kontiki_base::Code;
@@ -24,6 +24,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::ApiConfig;
 use kontiki_control::Kind;
 use kontiki_proto::api as pb;
+use parking_lot::Mutex;
 use pb::resources_server::{Resources, ResourcesServer};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -393,7 +394,7 @@ impl FakeApiServer {
 
     pub fn with_state<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
         let (result, revision) = {
-            let mut state = self.state.lock().unwrap();
+            let mut state = self.state.lock();
             let result = f(&mut state);
             (result, state.revision)
         };
@@ -419,18 +420,12 @@ impl FakeApiServer {
     }
 
     pub fn get(&self, kind: Kind, key: &ObjectKey) -> Option<Value> {
-        self.state
-            .lock()
-            .unwrap()
-            .objects
-            .get(&(kind, key.clone()))
-            .cloned()
+        self.state.lock().objects.get(&(kind, key.clone())).cloned()
     }
 
     pub fn list(&self, kind: Kind) -> Vec<Value> {
         self.state
             .lock()
-            .unwrap()
             .objects
             .iter()
             .filter(|((k, _), _)| *k == kind)
@@ -439,7 +434,7 @@ impl FakeApiServer {
     }
 
     pub fn writes(&self) -> Vec<String> {
-        self.state.lock().unwrap().writes.clone()
+        self.state.lock().writes.clone()
     }
 
     /// Drops the history and closes all watches.
@@ -533,7 +528,7 @@ impl FakeApiServer {
         mut last_sent: i64,
         to_messages: impl Fn(&[HistoryEntry], i64) -> Vec<T> + Send + 'static,
     ) -> Result<Stream<T>, Status> {
-        if last_sent < self.state.lock().unwrap().compacted {
+        if last_sent < self.state.lock().compacted {
             return Err(api_status(Code::Compacted, "too old resource version"));
         }
         let server = self.clone();
@@ -543,14 +538,14 @@ impl FakeApiServer {
         let (sender, stream) = tokio::sync::mpsc::channel(64);
         tokio::spawn(async move {
             loop {
-                let lag = server.state.lock().unwrap().lag;
+                let lag = server.state.lock().lag;
                 // Even a sleep of zero yields, and would miss a lag that a test sets meanwhile.
                 if !lag.is_zero() {
                     tokio::time::sleep(lag).await;
                 }
                 revision.mark_unchanged();
                 let (entries, current_revision) = {
-                    let s = server.state.lock().unwrap();
+                    let s = server.state.lock();
                     if last_sent < s.compacted {
                         return;
                     }

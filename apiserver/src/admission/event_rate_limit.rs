@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::num::NonZeroU32;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_registry::admission::Request;
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -71,7 +71,7 @@ impl Limit {
     fn take_token(&self, key: &str, now: MonoTime) -> bool {
         let key = BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
         let interval = Duration::from_secs(1) / self.qps.get();
-        let mut buckets = self.full_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.full_at.lock();
         let full_at = buckets
             .get(&key)
             .map_or(now, |at| now.max(*at))
@@ -140,6 +140,6 @@ mod tests {
                 .all(|key| limit.take_token(key, at(9_000)))
         );
         assert_eq!(taken(9_000), 0);
-        assert_eq!(limit.full_at.lock().unwrap().len(), 2);
+        assert_eq!(limit.full_at.lock().len(), 2);
     }
 }

@@ -5,9 +5,10 @@
 //! if auditing is off, or for the server's own writes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use kontiki_registry::status::Status;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 #[derive(Debug, Default)]
@@ -55,7 +56,7 @@ tokio::task_local! {
 
 fn update_context(update: impl FnOnce(&mut AuditContext)) {
     if let Ok(Some(context)) = AUDIT_CONTEXT.try_with(Clone::clone) {
-        update(&mut context.lock().unwrap_or_else(PoisonError::into_inner));
+        update(&mut context.lock());
     }
 }
 

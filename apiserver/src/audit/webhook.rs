@@ -5,7 +5,6 @@
 //! found. That event is dropped, so that it cannot hold up the others.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +13,7 @@ use kontiki_base::env::Env;
 use kontiki_base::limits;
 use kontiki_base::problem::Problem;
 use kontiki_proto::dependency::DependencyHealth;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::egress::error::RemoteError;
@@ -95,7 +95,7 @@ impl AuditWebhook {
     }
 
     fn buffer(&self) -> MutexGuard<'_, Buffer> {
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffer.lock()
     }
 
     /// Buffers an event. Returns `false` if the buffer is full.

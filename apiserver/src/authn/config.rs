@@ -5,12 +5,13 @@
 //! configuration stays in use.
 
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_base::env::Env;
 use kontiki_base::problem::Problem;
+use parking_lot::RwLock;
 use serde::Deserialize;
 
 use super::oidc::claim_mapping::{
@@ -201,10 +202,7 @@ impl Authenticators {
     }
 
     pub(crate) fn current(&self) -> Arc<AuthnConfig> {
-        self.config
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.config.read().clone()
     }
 
     pub(crate) fn problems(&self) -> Vec<Problem> {
@@ -252,7 +250,7 @@ impl Authenticators {
             {
                 Ok(config) => {
                     file.health.set_failure(None);
-                    *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
+                    *self.config.write() = Arc::new(config);
                     tracing::info!(
                         file = %path.display(),
                         "reloaded the authentication configuration"

@@ -4,11 +4,11 @@
 //! and repeats its work.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use futures::future::join_all;
 use kontiki_registry::authz::{Decision, Target, User};
 use kontiki_registry::status::Status;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use super::authorizer::Authorizer;
@@ -50,7 +50,7 @@ impl<'a> Checks<'a> {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn decide(&self, user: &User, verb: &str, target: Target<'_>) -> Decision {

@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_base::problem::Problem;
 use kontiki_registry::dynamic_admission::expression::MatchConditions;
+use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -349,10 +350,7 @@ impl Modes {
     }
 
     pub(super) fn current(&self) -> Arc<[Mode]> {
-        self.chain
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.chain.read().clone()
     }
 
     pub(crate) fn has_webhook(&self) -> bool {
@@ -410,7 +408,7 @@ impl Modes {
                 if text != in_use {
                     let chain = from_text(&text, load).await?;
                     require_types(&chain, &required)?;
-                    *self.chain.write().unwrap_or_else(PoisonError::into_inner) = chain;
+                    *self.chain.write() = chain;
                     in_use = text;
                     tracing::info!("reloaded the authorization configuration");
                 }

@@ -6,7 +6,7 @@
 //! denial is final only after the cache has caught up with the store.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use kontiki_base::{Code, Revision, local_storage};
@@ -16,6 +16,7 @@ use kontiki_registry::rbac::node_access::{self, NodeResource};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::selector::FieldSelector;
 use kontiki_registry::status::Status;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::request::{AccessDetails, AccessRequest, Opinion, Verdict};
@@ -66,7 +67,7 @@ impl PodsByNode {
     /// Drops the index if it was not used before its cursor fell out of the event window. It would
     /// otherwise keep outdated pods in memory.
     pub(crate) fn drop_if_stale(&self) {
-        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.0.lock();
         if index.cursor.clone().is_some_and(|mut cursor| {
             matches!(
                 cursor.advance(|| Revision::ZERO),
@@ -88,7 +89,7 @@ impl PodsByNode {
                 }),
             )
         };
-        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.0.lock();
         loop {
             match index
                 .cursor

@@ -1,10 +1,11 @@
 //! The roles and bindings that the RBAC authorizer evaluates. The rules are in
 //! `kontiki_registry::rbac`.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use kontiki_registry::rbac::{Kind, Policy};
 use kontiki_registry::resource_type::ResourceType;
+use parking_lot::RwLock;
 
 /// The current RBAC roles and bindings.
 #[derive(Debug, Default)]
@@ -12,14 +13,11 @@ pub(crate) struct RbacIndex(RwLock<Arc<Policy>>);
 
 impl RbacIndex {
     pub(crate) fn policy(&self) -> Arc<Policy> {
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.read().clone()
     }
 
     pub(crate) fn set_policy(&self, policy: Arc<Policy>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = policy;
+        *self.0.write() = policy;
     }
 }
 

@@ -4,10 +4,11 @@
 //! client with a valid certificate.
 
 use std::error::Error;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_registry::csr;
+use parking_lot::RwLock;
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PublicKeyData as _, SigningKey as _, SubjectPublicKeyInfo,
@@ -238,13 +239,10 @@ pub(crate) struct ReloadableSigner(RwLock<Option<Arc<CsrSigner>>>);
 
 impl ReloadableSigner {
     pub(crate) fn current(&self) -> Option<Arc<CsrSigner>> {
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.read().clone()
     }
 
     pub(crate) fn set(&self, signer: CsrSigner) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(signer));
+        *self.0.write() = Some(Arc::new(signer));
     }
 }

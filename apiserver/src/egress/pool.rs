@@ -1,7 +1,7 @@
 //! The external servers that were called recently, each with its TLS configuration and its idle
 //! connections.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -9,6 +9,7 @@ use hyper::client::conn::http1::SendRequest;
 use kontiki_base::env::MonoTime;
 use kontiki_base::limits;
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
+use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
@@ -41,7 +42,7 @@ impl ExternalClients {
         tls_mode: TlsMode,
         identity: Option<&Arc<ReloadableClientCert>>,
     ) -> Result<Arc<ExternalServer>, ConnectionError> {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.0.lock();
         let find_and_touch = |servers: &mut Vec<Arc<ExternalServer>>| {
             let index = servers.iter().position(|server| {
                 is_same_server(&server.endpoint, endpoint) && server.tls_mode == tls_mode
@@ -101,8 +102,8 @@ impl std::fmt::Debug for ExternalServer {
 }
 
 impl ExternalServer {
-    fn lock_idle(&self) -> std::sync::MutexGuard<'_, Vec<(MonoTime, SendRequest<Body>)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_idle(&self) -> parking_lot::MutexGuard<'_, Vec<(MonoTime, SendRequest<Body>)>> {
+        self.idle.lock()
     }
 
     /// Takes a usable connection from the pool, waiting for it to become ready.

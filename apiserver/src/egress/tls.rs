@@ -1,8 +1,9 @@
 //! TLS configuration for connections to node agents and external servers.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use kontiki_proto::trust::Trusted;
+use parking_lot::RwLock;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{ResolvesClientCert, WantsClientCert};
 use rustls::sign::CertifiedKey;
@@ -34,20 +35,14 @@ impl ReloadableClientCert {
     }
 
     pub(crate) fn reload(&self, cert_pem: &[u8], key_pem: &[u8]) -> Result<(), StartError> {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) =
-            parse_certified_key(cert_pem, key_pem)?;
+        *self.0.write() = parse_certified_key(cert_pem, key_pem)?;
         Ok(())
     }
 }
 
 impl ResolvesClientCert for ReloadableClientCert {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(
-            self.0
-                .read()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone(),
-        )
+        Some(self.0.read().clone())
     }
 
     fn has_certs(&self) -> bool {

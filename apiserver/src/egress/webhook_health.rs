@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::problem::Problem;
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 use kontiki_registry::resource_type::ResourceType;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::error::ConnectionError;
 
@@ -42,7 +42,7 @@ struct State {
 
 impl WebhookHealth {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Waits for a call, and records its outcome. It counts as failed while it is overdue.

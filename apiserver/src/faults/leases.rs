@@ -1,7 +1,7 @@
 //! The leases of API faults on this server, and which requests they hit.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::{Code, Revision};
@@ -10,6 +10,7 @@ use kontiki_experiment::fault::Fault;
 use kontiki_experiment::lease::{Call, ClientLease, LeaseStatus, RETENTION};
 use kontiki_registry::authz::User;
 use kontiki_registry::status::Status;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::error::Result;
@@ -75,7 +76,7 @@ impl FaultLeases {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Lease>> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock()
     }
 
     /// Creates or renews a lease. `revision` is the store's current one.

@@ -5,7 +5,7 @@
 
 use std::mem::take;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use kontiki_registry::audit::{Level, RequestAuditConfig, Stage};
 use kontiki_registry::authz::User;
 use kontiki_registry::{json, time};
 use kontiki_typed::service::Verb;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::audit::backend::{AuditBackend, QueuedEvent};
@@ -68,10 +69,6 @@ struct RequestRecord {
     held: Option<Charge>,
     /// `None` once the final event has the memory that it needs.
     meter: Option<Arc<Meter>>,
-}
-
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn format_now(env: &dyn Env) -> String {
@@ -159,7 +156,7 @@ impl AuditRecorder {
     /// Sets the authenticated user. The audit policy matches on this user, not on an impersonated
     /// one.
     pub(crate) fn set_user(&self, user: &User) {
-        let Some(mut record) = self.0.as_deref().map(lock) else {
+        let Some(mut record) = self.0.as_deref().map(Mutex::lock) else {
             return;
         };
         (record.base_event["user"], record.user) = (user.to_json(), user.clone());
@@ -167,14 +164,14 @@ impl AuditRecorder {
 
     /// Records the verb of the constrained impersonation mode that allowed the request.
     pub(crate) fn set_impersonation_constraint(&self, verb: &str) {
-        if let Some(mut record) = self.0.as_deref().map(lock) {
+        if let Some(mut record) = self.0.as_deref().map(Mutex::lock) {
             record.base_event["authenticationMetadata"] = json!({"impersonationConstraint": verb});
         }
     }
 
     /// Records what a gRPC call was for, if it is refused before [`Self::record_request`].
     pub(crate) fn set_attributes(&self, attributes: Vec<RequestAttributes>) {
-        if let Some(mut record) = self.0.as_deref().map(lock) {
+        if let Some(mut record) = self.0.as_deref().map(Mutex::lock) {
             record.attributes = attributes;
         }
     }
@@ -188,7 +185,7 @@ impl AuditRecorder {
         request: &mut Request<Body>,
     ) -> Option<QueuedEvent> {
         let shared = self.0.as_ref()?;
-        let mut record = lock(shared);
+        let mut record = shared.lock();
         if *effective_user != record.user {
             record.base_event["impersonatedUser"] = effective_user.to_json();
             record.author = effective_user
@@ -210,7 +207,7 @@ impl AuditRecorder {
                 shared
                     .upgrade()
                     .into_iter()
-                    .for_each(|record| capture(&mut lock(&record).request_body, chunk))
+                    .for_each(|record| capture(&mut record.lock().request_body, chunk))
             };
             *request.body_mut() = tap(std::mem::take(request.body_mut()), on_chunk);
         }
@@ -223,7 +220,7 @@ impl AuditRecorder {
         future: F,
     ) -> impl Future<Output = F::Output> + use<F> {
         AUDIT_CONTEXT.scope(
-            self.0.as_ref().map(|record| lock(record).context.clone()),
+            self.0.as_ref().map(|record| record.lock().context.clone()),
             future,
         )
     }
@@ -234,7 +231,7 @@ impl AuditRecorder {
         let Some(shared) = self.0 else {
             return response;
         };
-        let mut record = lock(&shared);
+        let mut record = shared.lock();
         // A request that the gRPC transport itself rejects has no Kubernetes Status.
         let rejected = record.grpc_method.is_some()
             && response
@@ -254,7 +251,7 @@ impl AuditRecorder {
         drop(record);
         let on_chunk = move |chunk: &Bytes| {
             if capture_body {
-                let mut record = lock(&shared);
+                let mut record = shared.lock();
                 capture(&mut record.response_body, chunk);
                 record.count_bodies();
             }
@@ -287,7 +284,7 @@ impl RequestRecord {
 
     /// Returns how much memory the final events need for their objects.
     fn bytes_to_parse_bodies(&self) -> usize {
-        let context = lock(&self.context);
+        let context = self.context.lock();
         let parsed_request = |(index, attrs): (usize, &RequestAttributes)| {
             let findings = context.findings_of(index);
             let lacks_name = attrs.verb == "create" && findings.created_name.is_none();
@@ -391,7 +388,7 @@ impl RequestRecord {
     /// Returns the last one that was queued for the log file, or the first that was dropped.
     fn write_events(&self, stage: Stage) -> Option<QueuedEvent> {
         let mut last = None;
-        let context = lock(&self.context);
+        let context = self.context.lock();
         let mut responses = self.response_objects().into_iter();
         for (index, attrs) in self.attributes.iter().enumerate() {
             let response_object = responses.next().flatten();

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kontiki_registry::authz::User;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The anonymous pool gets the total limit divided by this number.
 const ANONYMOUS_SHARE_DIVISOR: usize = 16;
@@ -90,7 +90,7 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, Permits> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn try_acquire(&self, holder: Holder) -> Result<Permit<'_>, Exhausted> {

@@ -2,10 +2,11 @@
 //! encoded once for all of its watchers.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_base::limits;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The approximate size of an entry, without its data.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
@@ -97,7 +98,7 @@ impl EncodingCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, Generations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,7 +4,7 @@
 //! watches that have each sent one large object would hold gigabytes. Here each frame has a buffer
 //! of its own, which is freed when the frame has been sent.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::Body;
@@ -13,6 +13,7 @@ use futures::{StreamExt as _, stream};
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::StreamBody;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::streams::ResponseStream;
@@ -46,8 +47,7 @@ pub(super) fn detach<T: Send + 'static>(
 
 pub(super) fn attach(mut response: http::Response<Body>) -> http::Response<Body> {
     if let Some(DetachedBody(body)) = response.extensions_mut().remove() {
-        *response.body_mut() =
-            std::mem::take(&mut body.lock().unwrap_or_else(PoisonError::into_inner));
+        *response.body_mut() = std::mem::take(&mut body.lock());
     }
     response
 }

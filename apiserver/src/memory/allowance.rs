@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock};
 
 use kontiki_base::Code;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
+use parking_lot::RwLock;
 use serde_json::Value;
 
 use super::estimate;
@@ -47,8 +47,7 @@ impl Exhaustion {
     }
 
     pub(crate) fn set_full_namespaces(&self, namespaces: Vec<String>) {
-        let full = self.full_namespaces.write();
-        *full.unwrap_or_else(PoisonError::into_inner) = namespaces.into_iter().collect();
+        *self.full_namespaces.write() = namespaces.into_iter().collect();
     }
 
     /// Like [`Self::check`], for an update. Small changes such as a renewed Lease remain possible.
@@ -82,11 +81,7 @@ impl Exhaustion {
             ("", "Pod" | "ReplicationController" | "Endpoints")
                 | ("apps" | "batch" | "discovery.k8s.io", _)
         );
-        if is_limited
-            && full
-                .unwrap_or_else(PoisonError::into_inner)
-                .contains(namespace)
-        {
+        if is_limited && full.contains(namespace) {
             let message = format!(
                 "the pods and workloads in namespace {namespace} need too much memory in the \
                  controllers: delete some, make them smaller, or give the servers more memory"

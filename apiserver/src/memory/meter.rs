@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use kontiki_base::Code;
 use kontiki_base::env::Env;
 use kontiki_proto::memory::{Account, Charge, Class, Demand, Holder, Refusal, SMALL_BYTES};
 use kontiki_registry::status::Status;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::offload::Offload;
 use crate::error::Result;
@@ -65,10 +66,6 @@ pub(crate) fn refusal_status(refusal: Refusal) -> Status {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Meter {
     pub(crate) fn new(account: Account, env: Arc<dyn Env>, offload: Arc<Offload>) -> Arc<Self> {
         Arc::new(Self {
@@ -89,7 +86,7 @@ impl Meter {
     }
 
     pub(super) fn objects(&self) -> MutexGuard<'_, Objects> {
-        lock(&self.objects)
+        self.objects.lock()
     }
 
     /// Charges the request to `holder`.
@@ -312,7 +309,7 @@ pub(crate) fn hold(bytes: usize) -> Option<Charge> {
 /// Counts data that waits for the client, until the response has ended.
 pub(crate) fn hold_until_sent(bytes: usize) {
     if let Some(meter) = Meter::current().filter(|_| bytes > SMALL_BYTES) {
-        lock(&meter.held).push(meter.account.hold(bytes));
+        meter.held.lock().push(meter.account.hold(bytes));
     }
 }
 

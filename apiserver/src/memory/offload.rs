@@ -8,12 +8,13 @@
 //! keeps megabytes of free pages for each.
 
 use std::cell::Cell;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures::channel::oneshot;
 use futures::executor::ThreadPool;
 use kontiki_base::env::MonoTime;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -71,10 +72,7 @@ impl Offload {
     }
 
     fn paid_at(&self, user: usize) -> MutexGuard<'_, MonoTime> {
-        self.lanes[user % LANES]
-            .paid_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.lanes[user % LANES].paid_at.lock()
     }
 
     /// Records that a thread has worked for the user with this hash.

@@ -1,10 +1,11 @@
 //! The options of a write and of a watch, in the same form for REST and gRPC.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::{Revision, Term, limits};
 use kontiki_registry::decode::FieldValidation;
+use parking_lot::Mutex;
 
 use super::idempotency::IdempotencyKey;
 use super::pending::PendingObjects;
@@ -19,8 +20,8 @@ use crate::storage::list::Selection;
 pub(crate) struct WarningRecorder(Arc<Mutex<[Vec<String>; 3]>>);
 
 impl WarningRecorder {
-    fn lock(&self) -> std::sync::MutexGuard<'_, [Vec<String>; 3]> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, [Vec<String>; 3]> {
+        self.0.lock()
     }
 
     /// Replaces the warnings from decoding a patch.

@@ -1,7 +1,7 @@
 //! [`RestRequest`]: one authorized request for a resource, with its options and warnings.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -11,18 +11,17 @@ use kontiki_registry::authz::User;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use kontiki_registry::{gaps, warnings};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::api::RestApi;
 use super::render::{self, RenderOptions};
 use crate::error::Result;
-use crate::request::negotiate::MediaType;
-use crate::request::negotiate::{self, ResponseFormat};
+use crate::request::negotiate::{self, MediaType, ResponseFormat};
 use crate::request::options::{WarningRecorder, WriteOptions};
 use crate::request::path::ResourcePath;
 use crate::request::query::Query;
-use crate::response::basic::value_response;
-use crate::response::basic::{respond, with_newline};
+use crate::response::basic::{respond, value_response, with_newline};
 use crate::storage::Target;
 use crate::util::env::EnvExt as _;
 use crate::verbs::commit::WriteResult;
@@ -92,7 +91,7 @@ impl RestRequest {
 
     /// Takes the body and leaves an empty one.
     pub(crate) fn take_body(&mut self) -> Body {
-        std::mem::take(self.body.get_mut().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(self.body.get_mut())
     }
 
     /// Reads the whole body.

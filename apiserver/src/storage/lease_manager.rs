@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     /// An environment whose monotonic clock the test sets.
-    struct ManualClock(SystemEnv, std::sync::Mutex<Duration>);
+    struct ManualClock(SystemEnv, parking_lot::Mutex<Duration>);
 
     impl Env for ManualClock {
         fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> Task {
@@ -91,7 +91,7 @@ mod tests {
         }
 
         fn now_mono(&self) -> MonoTime {
-            MonoTime(*self.1.lock().unwrap())
+            MonoTime(*self.1.lock())
         }
 
         fn now_wall(&self) -> WallMs {
@@ -110,14 +110,14 @@ mod tests {
         let leases = LeaseManager::default();
         let next = async || leases.get_or_grant(&kv, &env, 3_600, 1).await.unwrap();
         let first = next().await;
-        *env.1.lock().unwrap() = LEASE_REUSE_PERIOD - Duration::from_millis(1);
+        *env.1.lock() = LEASE_REUSE_PERIOD - Duration::from_millis(1);
         assert_eq!(next().await, first);
         assert_ne!(
             leases.get_or_grant(&kv, &env, 60, 1).await.unwrap(),
             first,
             "a different TTL needs its own lease"
         );
-        *env.1.lock().unwrap() = LEASE_REUSE_PERIOD;
+        *env.1.lock() = LEASE_REUSE_PERIOD;
         let second = next().await;
         assert_ne!(second, first);
         for _ in 1..MAX_KEYS_PER_LEASE {

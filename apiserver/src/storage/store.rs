@@ -1,6 +1,6 @@
 //! [`Storage`]: the store, its watch cache and the resource types that are served.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use kontiki_base::{KeyRange, Revision};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
+use parking_lot::RwLock;
 
 use super::cache::WatchCache;
 use super::cache::resource::ResourceCache;
@@ -50,15 +51,12 @@ impl Storage {
     /// Returns the resource types that are currently served, with their CRD data and OpenAPI
     /// documents.
     pub(crate) fn kinds(&self) -> Arc<ServedResources> {
-        self.kinds
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.kinds.read().clone()
     }
 
     /// Replaces the set of served resource types.
     pub(crate) fn set_kinds(&self, kinds: ServedResources) {
-        *self.kinds.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(kinds);
+        *self.kinds.write() = Arc::new(kinds);
     }
 
     /// Returns the CRD data of a custom resource type; `None` for a built-in type.

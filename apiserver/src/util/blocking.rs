@@ -4,9 +4,10 @@
 //! Callers with the same key therefore share one call, and the number of keys is limited.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use kontiki_base::limits;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// The calls in progress, by key.
@@ -38,7 +39,7 @@ impl<V> Drop for Pending<V> {
 
 impl<V> BlockingCalls<V> {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, watch::Receiver<Option<V>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn is_pending(&self, key: &str) -> bool {

@@ -1,9 +1,10 @@
 //! A bounded cache for the results of authentication and authorization.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use kontiki_base::limits;
+use parking_lot::Mutex;
 
 /// A cache with two generations. When the new generation is full, the old one is
 /// dropped, along with all entries that were not used in the meantime.
@@ -18,7 +19,7 @@ impl<T> Default for ResultCache<T> {
 impl<T> ResultCache<T> {
     /// Looks up a key and moves its entry to the new generation.
     pub(crate) fn get(&self, key: &str) -> Option<Arc<T>> {
-        let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut generations = self.0.lock();
         if let Some(value) = generations[0].get(key) {
             return Some(Arc::clone(value));
         }
@@ -28,11 +29,7 @@ impl<T> ResultCache<T> {
     }
 
     pub(crate) fn insert(&self, key: &str, value: &Arc<T>) {
-        insert_into(
-            &mut self.0.lock().unwrap_or_else(PoisonError::into_inner),
-            key.into(),
-            value,
-        );
+        insert_into(&mut self.0.lock(), key.into(), value);
     }
 }
 
@@ -56,7 +53,7 @@ mod tests {
             assert!(cache.get("often").is_some(), "after {i}");
         }
         assert!(cache.get("1").is_none());
-        let size: usize = cache.0.lock().unwrap().iter().map(HashMap::len).sum();
+        let size: usize = cache.0.lock().iter().map(HashMap::len).sum();
         assert!(size <= limits::MAX_CACHED_TOKENS, "{size}");
     }
 }

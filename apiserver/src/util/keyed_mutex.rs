@@ -1,8 +1,9 @@
 //! An async mutex per key. Each mutex exists only while a task holds it or waits for it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// Serializes the tasks that use the same key.
@@ -24,7 +25,7 @@ impl KeyedMutex {
     }
 
     fn mutex_for(&self, key: &str) -> Arc<AsyncMutex<()>> {
-        let mut mutexes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut mutexes = self.0.lock();
         if let Some(mutex) = mutexes.get(key).and_then(Weak::upgrade) {
             return mutex;
         }

@@ -1,7 +1,7 @@
 //! Authentication with externally issued tokens: OpenID Connect (OIDC), AuthenticationConfiguration
 //! files, and the token webhook.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -11,6 +11,7 @@ use http::{Method, Request, Response};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use kontiki_apiserver::{OidcSettings, RemoteSettings, SecuritySettings, TokenWebhookSettings};
 use kontiki_mvcc::LocalKv;
+use parking_lot::Mutex;
 use rcgen::KeyPair;
 use serde_json::{Value, json};
 
@@ -71,7 +72,7 @@ async fn start_oidc_provider(keys: Arc<Mutex<Value>>) -> RemoteSettings {
             "/.well-known/openid-configuration" => {
                 json_response(&json!({"issuer": issuer, "jwks_uri": format!("{issuer}/keys")}))
             }
-            _ => json_response(&keys.lock().unwrap()),
+            _ => json_response(&keys.lock()),
         }
     };
     MockServer::start(handler, Duration::ZERO)
@@ -278,7 +279,7 @@ async fn oidc_token_is_accepted_only_with_valid_claims_and_signature() {
         ],
         [401, 401]
     );
-    *keys.lock().unwrap() = jwks(&next_key);
+    *keys.lock() = jwks(&next_key);
     eventually("the provider's new key is accepted", async || {
         whoami(&server, &sign_jwt(&next_key, &valid_claims)).await == jane
     })

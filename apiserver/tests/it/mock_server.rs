@@ -2,8 +2,8 @@
 //! It records requests and counts connections.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -14,6 +14,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kontiki_base::kv::PutReq;
 use kontiki_mvcc::Command;
+use parking_lot::Mutex;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
@@ -89,7 +90,6 @@ impl MockServer {
                                 Request::from_parts(parts, body.collect().await?.to_bytes());
                             request_log
                                 .lock()
-                                .unwrap()
                                 .push(serde_json::from_slice(request.body()).unwrap_or_default());
                             tokio::time::sleep(delay).await;
                             let response = handler(&request);
@@ -170,7 +170,7 @@ impl MockServer {
 
     /// Returns the JSON bodies of the requests received since the previous call.
     pub(crate) fn take_requests(&self) -> Vec<Value> {
-        std::mem::take(&mut self.requests.lock().unwrap())
+        std::mem::take(&mut self.requests.lock())
     }
 
     /// Returns the number of TLS connections that have carried a request. Probes send none.

@@ -689,11 +689,11 @@ async fn metrics_health_and_version_endpoints_respond() {
     config.extra_metrics = Some(std::sync::Arc::new(|text| {
         text.push_str("others_say_total 7\n")
     }));
-    let check_result = std::sync::Arc::new(std::sync::Mutex::new(Ok(())));
+    let check_result = std::sync::Arc::new(parking_lot::Mutex::new(Ok(())));
     let shared_result = check_result.clone();
     config.extra_checks.push((
         "informers",
-        std::sync::Arc::new(move || shared_result.lock().unwrap().clone()),
+        std::sync::Arc::new(move || shared_result.lock().clone()),
     ));
     let server = Server::start_with(pki, kv, config).await;
     server.get(CONFIG_MAPS).await;
@@ -738,7 +738,7 @@ async fn metrics_health_and_version_endpoints_respond() {
         "{verbose}"
     );
     assert!(server.handle.is_ready());
-    *check_result.lock().unwrap() = Err(kontiki_apiserver::CheckFailure(
+    *check_result.lock() = Err(kontiki_apiserver::CheckFailure(
         "not listed yet: secrets".to_owned(),
     ));
     let (code, text) = server.get("/readyz").await;

@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::etcd::etcdserverpb::{StatusRequest, StatusResponse};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
@@ -239,12 +240,7 @@ impl Flood {
             let mut response = client.send(request).await?;
             let outcome =
                 failure(&response).map_or("ok".into(), |text| text.split(':').take(1).collect());
-            *self
-                .counts
-                .lock()
-                .unwrap()
-                .entry((token, outcome))
-                .or_default() += 1;
+            *self.counts.lock().entry((token, outcome)).or_default() += 1;
             if !reads {
                 unread.push_front(response);
                 unread.truncate(900);
@@ -327,7 +323,7 @@ async fn capped_server_serves_another_user_during_a_flood() {
 
     let (latencies, peak_mib) = work_as_other_user(&endpoint, &servers).await;
     drop(stop);
-    let counts = flood.counts.lock().unwrap().clone();
+    let counts = flood.counts.lock().clone();
     let [median, p99, max] =
         [50, 99, 100].map(|percent| latencies[(latencies.len() - 1) * percent / 100]);
     println!("{} different requests: {counts:?}", flood.requests.len());

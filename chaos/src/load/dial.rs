@@ -3,13 +3,14 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use hyper_util::rt::TokioIo;
 use kontiki_base::env::Env;
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::time_provider::TimeProvider;
@@ -43,19 +44,13 @@ impl ClusterWallClock {
     /// milliseconds.
     pub fn jump_forward(&self, ms: i64) -> i64 {
         let from = self.now_ms();
-        self.jumps
-            .lock()
-            .expect("the clock jump lock is not poisoned")
-            .push(from..from + ms);
+        self.jumps.lock().push(from..from + ms);
         self.offset_ms()
     }
 
     /// Returns the time ranges that the clock has skipped.
     pub fn jumps(&self) -> Vec<Range<i64>> {
-        self.jumps
-            .lock()
-            .expect("the clock jump lock is not poisoned")
-            .clone()
+        self.jumps.lock().clone()
     }
 
     fn offset_ms(&self) -> i64 {

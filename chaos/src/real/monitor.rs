@@ -2,8 +2,8 @@
 //! for whether they serve linearizable reads.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kontiki_base::env::Env;
@@ -13,6 +13,7 @@ use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::etcd::etcdserverpb::{
     MemberListRequest, MemberListResponse, RangeRequest, StatusRequest,
 };
+use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use crate::history::{MemberSample, Nanos, Record, Recorder, Role};
@@ -63,7 +64,7 @@ impl MemberMonitor {
 
     /// Returns the member and term of the leader with the highest observed term.
     pub(crate) fn leader(&self) -> Option<(usize, u64)> {
-        let inner = self.inner.lock().expect("the lock is not poisoned");
+        let inner = self.inner.lock();
         inner
             .terms
             .last_key_value()
@@ -72,7 +73,7 @@ impl MemberMonitor {
 
     /// Returns the term, leader and time of every observed election.
     pub(crate) fn elections(&self) -> Vec<(u64, usize, Nanos)> {
-        let inner = self.inner.lock().expect("the lock is not poisoned");
+        let inner = self.inner.lock();
         inner
             .terms
             .iter()
@@ -83,7 +84,7 @@ impl MemberMonitor {
     /// Returns the earliest time by which all these members had answered a linearizable read after
     /// `from`.
     pub(crate) fn all_served_after(&self, members: &[usize], from: Nanos) -> Option<Nanos> {
-        let inner = self.inner.lock().expect("the lock is not poisoned");
+        let inner = self.inner.lock();
         let first_read = |member: &usize| {
             let times = inner.read_times.get(member)?;
             times.get(times.partition_point(|at| *at <= from)).copied()
@@ -95,7 +96,7 @@ impl MemberMonitor {
     }
 
     fn record_sample(&self, sample: MemberSample, recorder: &Recorder) {
-        let mut inner = self.inner.lock().expect("the lock is not poisoned");
+        let mut inner = self.inner.lock();
         if sample.role == Role::Leader {
             inner
                 .terms
@@ -113,7 +114,7 @@ impl MemberMonitor {
     }
 
     fn record_read(&self, member: usize, at: Nanos) {
-        let mut inner = self.inner.lock().expect("the lock is not poisoned");
+        let mut inner = self.inner.lock();
         let times = inner.read_times.entry(member).or_default();
         times.push(at);
         if times.len() > MAX_READ_TIMES {

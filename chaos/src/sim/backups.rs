@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use std::io::Write as _;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -23,6 +23,7 @@ use kontiki_store::snapshot::location::SnapshotLocation;
 use kontiki_store::snapshot::name::{format_second, is_snapshot_name};
 use kontiki_store::snapshot::scheduled::{BackupOptions, Backups, FailureKind};
 use kontiki_store::snapshot::{SnapshotError, entries};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::refusals::{Conditions, MAX_CLOCK_ERROR_MS, Reason, Responsive};
 use super::runtime::rng::RngStream;
@@ -105,7 +106,7 @@ impl SimBackups {
     }
 
     fn observed(&self) -> MutexGuard<'_, Observed> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observed.lock()
     }
 
     /// The symbolic link through which a member reaches the shared directory.

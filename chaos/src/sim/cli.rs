@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use clap::Args;
 use kontiki_base::env::Env as _;
 use kontiki_machinery::duration_flags::parse_seconds;
 use kontiki_proto::env::SystemEnv;
+use parking_lot::Mutex;
 
 use super::nemesis::FaultCounts;
 use super::run::{Outcome, run};
@@ -449,8 +450,8 @@ struct SeedRunner {
 }
 
 impl SeedRunner {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Totals> {
-        self.totals.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Totals> {
+        self.totals.lock()
     }
 
     fn run_worker(&self) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::ids::MemberId;
@@ -15,6 +15,7 @@ use kontiki_store::raft::{StartError, Storage, Timings};
 use kontiki_store::simulated::{Member, MemberDeps};
 use kontiki_store::wal::sim::SimDisk;
 use kontiki_store::wal::{WalError, WalOptions};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::backups::SimBackups;
@@ -95,7 +96,7 @@ impl Host {
 
     /// Returns the ID of the machine's member, once it has started.
     pub fn member_id(&self) -> Option<MemberId> {
-        *lock(&self.owner)
+        *self.owner.lock()
     }
 }
 
@@ -119,10 +120,6 @@ pub struct SimCluster {
     pub backups: Arc<SimBackups>,
     /// The directory for the run's real files.
     pub scratch: PathBuf,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn member_name(n: NodeId) -> String {
@@ -311,7 +308,7 @@ impl SimCluster {
                         0,
                         format_args!("is serving"),
                     );
-                    *lock(&shared_state) = MemberState::Running(member);
+                    *shared_state.lock() = MemberState::Running(member);
                 }
                 Err(error) => {
                     trace.log(
@@ -321,7 +318,7 @@ impl SimCluster {
                         0,
                         format_args!("failed to start: {error}"),
                     );
-                    *lock(&shared_state) = MemberState::StartFailed(Arc::new(error));
+                    *shared_state.lock() = MemberState::StartFailed(Arc::new(error));
                 }
             }
         });
@@ -348,7 +345,7 @@ impl SimCluster {
     }
 
     pub fn member_state(&self, n: usize) -> MemberState {
-        lock(&self.hosts[n].state).clone()
+        self.hosts[n].state.lock().clone()
     }
 
     /// Returns the member if it is serving.
@@ -445,7 +442,7 @@ impl SimCluster {
             let Some(process) = host.process.take() else {
                 continue;
             };
-            *lock(&host.state) = MemberState::Down;
+            *host.state.lock() = MemberState::Down;
             if let Err(leaked) = process.drop_tasks().await {
                 self.trace.log(
                     host.node,

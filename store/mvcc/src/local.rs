@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use kontiki_base::ids::{LeaseId, LogIndex, LogPos, Revision, Term};
@@ -13,6 +13,7 @@ use kontiki_base::kv::{
     Event, Kv, KvError, KvStatus, RangeReq, RangeRes, Txn, TxnRes, WatchMsg, WatchReq, WatchStream,
 };
 use kontiki_base::{BoxFuture, limits};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::apply::apply;
 use crate::command::{Command, Outcome, Reply};
@@ -123,10 +124,8 @@ impl LocalKv {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Locks the state. Poisoning is ignored, because changes are committed atomically and a panic
-    /// cannot leave them half done.
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 
     fn lock_if_open(&self) -> Result<MutexGuard<'_, State>, KvError> {

@@ -20,7 +20,7 @@ pub(crate) mod password;
 mod permission;
 mod tokens;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use caller::{Caller, Peer};
@@ -31,6 +31,7 @@ use kontiki_base::ids::LogIndex;
 use kontiki_base::{AuthError, KvError, limits};
 use kontiki_mvcc::auth::{AuthInfo, AuthStatus, read_status};
 use kontiki_mvcc::{ReadError, View};
+use parking_lot::Mutex;
 pub(crate) use permission::{access_from_proto, permission_to_proto};
 pub(crate) use tokens::TokenStore;
 use tokio::sync::{Semaphore, watch};
@@ -126,10 +127,7 @@ impl Auth {
     /// # Errors
     /// Returns [`KvError::Corrupt`] if the state cannot be read.
     pub fn auth_status(&self) -> Result<AuthStatus, KvError> {
-        let mut cached = self
-            .cached_status
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached_status.lock();
         // Read the generation before the state, so that the next call notices any later change.
         let generation = self.token_store.generation();
         if let Some((cached_generation, facts)) = *cached

@@ -4,13 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::LogIndex;
 use kontiki_base::limits;
 use kontiki_mvcc::auth::{AuthReply, RevokedTokens};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Returns the index of the log entry that issued a token, or `None` if the token is malformed.
 pub(super) fn token_index(token: &str) -> Option<LogIndex> {
@@ -89,8 +89,7 @@ impl TokenStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, TokenTable> {
-        // Poisoning is harmless: the two maps are consistent at every point that can panic.
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tokens.lock()
     }
 
     /// Returns a value that changes whenever users, roles or permissions may have changed. While a

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use kontiki_base::ids::{LogPos, Revision};
 use kontiki_base::invariant::Invariant;
 use kontiki_mvcc::{Batch, Scan, Space, View, ViewError};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::applied_mark::{APPLIED_MARK_KEY, AppliedMark};
 use super::{BoxView, Engine, EngineError};
@@ -132,7 +133,7 @@ impl SimEngine {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().expect("the engine mutex is not poisoned")
+        self.inner.lock()
     }
 }
 

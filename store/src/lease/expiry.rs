@@ -5,13 +5,13 @@
 //! one election timeout, so a lease may outlive its TTL but never expires early.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::{LeaseId, LogIndex, Term};
 use kontiki_base::mutant;
 use kontiki_mvcc::lease::Lease;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Delay between the end of a failed revocation and the next attempt.
@@ -71,10 +71,7 @@ pub struct LeaseTracker {
 
 impl LeaseTracker {
     fn lock(&self) -> MutexGuard<'_, Option<LeaderState>> {
-        // Poisoning is harmless: the maps are consistent at every point that can panic.
-        self.leader_state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.leader_state.lock()
     }
 
     /// Records the grants and revocations (a TTL of `None`) of an applied batch that ends at

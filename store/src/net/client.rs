@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -16,6 +16,7 @@ use kontiki_base::ids::MemberId;
 use kontiki_base::net::{
     NetError, PeerNet, PeerReceiver, PeerRpc, PeerSender, PeerStream, PeerStreamHalves,
 };
+use parking_lot::Mutex;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -75,10 +76,7 @@ impl TcpPeerNet {
 
     fn get_or_dial(&self, to: MemberId, addr: &str, lane: Lane) -> SharedDial {
         let preface = self.preface(0, to);
-        let mut connections = self
-            .connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.connections.lock();
         if let Some(connection) = connections.get(&(to, lane))
             && connection.addr == addr
             && connection.local_id == preface.from

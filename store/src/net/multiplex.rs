@@ -2,11 +2,12 @@
 //! arrive in any order.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use kontiki_base::ids::MemberId;
 use kontiki_base::net::NetError;
+use parking_lot::Mutex;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::oneshot;
 
@@ -51,7 +52,7 @@ impl MuxConnection {
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        lock(&self.pending).is_none()
+        self.pending.lock().is_none()
     }
 
     /// Sends a request and waits for its response. Cancelling the call does not affect other calls.
@@ -62,7 +63,8 @@ impl MuxConnection {
         };
         let call_id = self.next_call_id.fetch_add(1, Ordering::Relaxed);
         let (response_tx, response_rx) = oneshot::channel();
-        lock(&self.pending)
+        self.pending
+            .lock()
             .as_mut()
             .ok_or_else(closed_error)?
             .insert(call_id, response_tx);
@@ -79,12 +81,6 @@ impl MuxConnection {
     }
 }
 
-fn lock(
-    pending: &PendingCalls,
-) -> std::sync::MutexGuard<'_, Option<HashMap<u64, oneshot::Sender<Frame>>>> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Removes a call from the pending calls when it completes or is cancelled.
 struct PendingCallGuard<'a> {
     pending: &'a PendingCalls,
@@ -93,7 +89,7 @@ struct PendingCallGuard<'a> {
 
 impl Drop for PendingCallGuard<'_> {
     fn drop(&mut self) {
-        if let Some(pending) = &mut *lock(self.pending) {
+        if let Some(pending) = &mut *self.pending.lock() {
             pending.remove(&self.call_id);
         }
     }
@@ -109,7 +105,8 @@ async fn dispatch_responses(
     loop {
         match reader.next().await {
             Ok(Some(frame)) => {
-                let waiter = lock(&pending)
+                let waiter = pending
+                    .lock()
                     .as_mut()
                     .and_then(|pending| pending.remove(&frame.call_id));
                 // Discard the response if the call was cancelled.
@@ -122,5 +119,5 @@ async fn dispatch_responses(
             }
         }
     }
-    lock(&pending).take();
+    pending.lock().take();
 }

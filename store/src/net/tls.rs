@@ -6,10 +6,11 @@
 //! are valid.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use kontiki_proto::trust::Trusted;
+use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -197,7 +198,7 @@ impl<T> Reloading<T> {
 
     /// Reloads the files if they have changed, and returns the most recent valid value.
     pub(crate) fn current(&self) -> Arc<T> {
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.lock();
         let stamps: Vec<FileStamp> = self.files.iter().map(|file| file_stamp(file)).collect();
         if stamps != loaded.stamps {
             loaded.stamps = stamps;
@@ -226,7 +227,7 @@ impl<T> Reloading<T> {
     /// Returns [`StoreError::Tls`] if the files are unusable. The previous value stays in use.
     pub(crate) fn reload(&self) -> Result<(), StoreError> {
         let value = Arc::new((self.load)()?);
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.lock();
         loaded.stamps = self.files.iter().map(|file| file_stamp(file)).collect();
         loaded.value = value;
         Ok(())

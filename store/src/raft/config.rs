@@ -1,12 +1,13 @@
 //! Configuration and startup errors of a Raft member.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_base::ids::MemberId;
 use kontiki_base::net::PeerNet;
+use parking_lot::Mutex;
 
 use super::consensus::ApplySink;
 use crate::engine::space::SpaceLimits;

@@ -15,13 +15,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::{LogPos, MemberId};
 use kontiki_base::problem::Problem;
 use openraft::raft::VoteRequest;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::types::TypeConfig;
 use super::wire::report::{KnownState, Report};
@@ -121,7 +121,7 @@ impl Peers {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Sets the other members and the voters among them, and drops the records of removed members.

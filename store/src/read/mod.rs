@@ -273,12 +273,13 @@ impl Drop for QueuedRead<'_> {
 #[cfg(test)]
 mod tests {
     use std::ops::Bound;
-    use std::sync::{Mutex, mpsc};
+    use std::sync::mpsc;
     use std::time::Duration;
 
     use bytes::Bytes;
     use kontiki_base::KeyRange;
     use kontiki_mvcc::{MemView, Scan, ViewError};
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -313,7 +314,7 @@ mod tests {
                 .0
                 .as_ref()
                 .ok_or_else(|| view_error("it is not in memory"))?;
-            match disk.0.lock().unwrap().recv_timeout(Duration::from_secs(10)) {
+            match disk.0.lock().recv_timeout(Duration::from_secs(10)) {
                 Err(mpsc::RecvTimeoutError::Disconnected) => MemView::new().get(space, key),
                 _ => Err(view_error("the read blocked the runtime thread")),
             }

@@ -3,10 +3,11 @@
 //! The time in a snapshot's name is only a label: the clock that wrote it may have been wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::{StreamExt as _, stream};
 use kontiki_base::mutant;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::bbolt::Db;
 use super::header::Header;
@@ -96,7 +97,7 @@ impl Catalog {
     }
 
     fn headers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Header>>> {
-        self.headers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.headers.lock()
     }
 
     /// Lists the snapshots. If the future is dropped, the next call reuses the headers read so far.

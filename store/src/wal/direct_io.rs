@@ -13,9 +13,10 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use nix::fcntl::OFlag;
+use parking_lot::Mutex;
 
 use super::WalFile;
 
@@ -118,10 +119,7 @@ impl WalFile for DirectFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut last_block = self
-            .last_block
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last_block = self.last_block.lock();
         let LastBlock {
             offset: block_offset,
             data: prefix,
@@ -133,7 +131,7 @@ impl WalFile for DirectFile {
             self.cached.read_exact_at(prefix, start)?;
         }
         let end = prefix_len + data.len();
-        let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = self.buffer.lock();
         let blocks = aligned_slice(&mut buffer, end.next_multiple_of(BLOCK_BYTES));
         blocks[..prefix_len].copy_from_slice(&prefix[..prefix_len]);
         blocks[prefix_len..end].copy_from_slice(data);
@@ -220,7 +218,7 @@ mod tests {
             file.write_at(0, &vec![7; len]).unwrap();
             file.read_at(0, &mut read_back).unwrap();
             assert_eq!(
-                buffer.lock().unwrap().len(),
+                buffer.lock().len(),
                 10 * BLOCK_BYTES,
                 "the buffer is sized for the largest write"
             );

@@ -1,10 +1,11 @@
 //! Measures WAL fsync latency, which a leader uses to decide whether its disk is too slow to keep
 //! leading.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Times each batch of writes, including its fsync.
 pub struct FsyncMeter {
@@ -62,6 +63,6 @@ impl FsyncMeter {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::record::{self, Record, SegmentHeader, Tail};
 use super::state::SharedState;
@@ -184,20 +185,12 @@ impl WalDisk for ReadOnlyDisk {
     }
 
     fn create(&self, name: &str, len: u64) -> io::Result<()> {
-        self.created
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(name.to_owned(), len);
+        self.created.lock().insert(name.to_owned(), len);
         Ok(())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn WalFile>> {
-        let created = self
-            .created
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(name)
-            .copied();
+        let created = self.created.lock().get(name).copied();
         Ok(Arc::new(match created {
             Some(len) => ReadOnlyFile { file: None, len },
             None => {
@@ -212,7 +205,7 @@ impl WalDisk for ReadOnlyDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut created = self.created.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut created = self.created.lock();
         if let Some(len) = created.remove(from) {
             created.insert(to.to_owned(), len);
         }

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::disk::{WalDisk, WalFile};
 
@@ -98,7 +100,7 @@ impl SimDisk {
         self.lock()
             .files
             .values()
-            .any(|file| !lock(file).unsynced.is_empty())
+            .any(|file| !file.lock().unsynced.is_empty())
     }
 
     /// Adds `latency` to every fsync.
@@ -113,7 +115,7 @@ impl SimDisk {
         inner.ops_until_power_loss = None;
         inner.boot += 1;
         for file in inner.files.values_mut() {
-            let mut old = lock(file);
+            let mut old = file.lock();
             let mut durable = std::mem::take(&mut old.durable);
             let last_synced_offset = old.last_synced_offset;
             for (offset, length) in std::mem::take(&mut old.unsynced) {
@@ -149,7 +151,7 @@ impl SimDisk {
     /// Flips a bit in one stored byte, as a failing medium would.
     pub fn corrupt_byte(&self, name: &str, offset: usize) {
         let inner = self.lock();
-        let mut file = lock(&inner.files[name]);
+        let mut file = inner.files[name].lock();
         file.live[offset] ^= 0x40;
         file.durable[offset] ^= 0x40;
     }
@@ -161,21 +163,17 @@ impl SimDisk {
         self.lock()
             .files
             .get(name)
-            .map_or(0, |file| lock(file).last_synced_offset)
+            .map_or(0, |file| file.lock().last_synced_offset)
     }
 
     /// Returns the content of a file as a reader sees it, including unsynced writes.
     pub fn content(&self, name: &str) -> Option<Vec<u8>> {
-        self.lock().files.get(name).map(|f| lock(f).live.clone())
+        self.lock().files.get(name).map(|f| f.lock().live.clone())
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        lock(&self.inner)
+        self.inner.lock()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn not_found(name: &str) -> io::Error {
@@ -273,11 +271,11 @@ impl SimFile {
 
 impl WalFile for SimFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(lock(&self.file).live.len() as u64)
+        Ok(self.file.lock().live.len() as u64)
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        let file = lock(&self.file);
+        let file = self.file.lock();
         let source = file.live.get(offset as usize..offset as usize + buf.len());
         buf.copy_from_slice(source.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -289,7 +287,7 @@ impl WalFile for SimFile {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let result = self.begin_operation(&mut inner);
-        let mut file = lock(&self.file);
+        let mut file = self.file.lock();
         let target = file
             .live
             .get_mut(offset as usize..offset as usize + data.len());
@@ -308,7 +306,7 @@ impl WalFile for SimFile {
         if inner.ignores_syncs {
             return Ok(());
         }
-        let mut file = lock(&self.file);
+        let mut file = self.file.lock();
         let unsynced = std::mem::take(&mut file.unsynced);
         if let Some(remaining) = inner.failing_syncs.checked_sub(1) {
             inner.failing_syncs = remaining;

@@ -2,7 +2,8 @@
 //! were preallocated.
 
 use std::ops::RangeInclusive;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::record::segment_name;
 use super::{WalDisk, WalError, WalOptions};
@@ -61,7 +62,7 @@ impl SparePool {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Spare>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.files.lock()
     }
 
     /// Returns whether a spare of at least `bytes` bytes exists.

@@ -2,11 +2,12 @@
 //! and an index of the entries on disk.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use kontiki_base::ids::{LogIndex, LogPos, Term};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::record::{self, Record, Vote, WalEntry};
 use super::{DurableMark, WalError, WalFile, WalStatus};
@@ -185,7 +186,7 @@ impl SharedState {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn status(&self) -> WalStatus {

@@ -1,11 +1,12 @@
 //! WAL tests: simulated power loss at every point, corruption, segment recycling and real files.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_base::ids::{LogIndex, LogPos, MemberId, Term};
 use kontiki_proto::env::SystemEnv;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::record::SegmentHeader;
@@ -583,7 +584,7 @@ async fn wal_on_real_files_survives_restart() {
         wal.append(
             entries,
             Vec::new(),
-            Box::new(move |r| finished.lock().unwrap().push((i, r.is_ok()))),
+            Box::new(move |r| finished.lock().push((i, r.is_ok()))),
         )
         .await;
     }
@@ -595,7 +596,7 @@ async fn wal_on_real_files_survives_restart() {
     });
     model.apply(&vote);
     submit(&wal, vote).await.await.unwrap().unwrap();
-    let finished = std::mem::take(&mut *finished.lock().unwrap());
+    let finished = std::mem::take(&mut *finished.lock());
     assert_eq!(
         finished,
         (1..=300).map(|i| (i, true)).collect::<Vec<_>>(),

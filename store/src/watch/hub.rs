@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use kontiki_base::env::{Env, Task};
 use kontiki_base::ids::Revision;
@@ -11,6 +11,7 @@ use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{Event, KvError};
 use kontiki_base::{WatchId, limits, mutant};
 use kontiki_mvcc::View;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::events::{EncodedEventCache, WatchEvents};
@@ -179,12 +180,6 @@ impl Default for HubLimits {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignore poisoning: continuing to serve matters more than anything that a panic elsewhere can
-    // leave half-updated in these maps.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl WatchHub {
     /// Creates the hub for a store that is at `revisions`.
     pub fn new(limits: HubLimits, revisions: StoreRevisions, metrics: Arc<Metrics>) -> Arc<Self> {
@@ -228,13 +223,13 @@ impl WatchHub {
 
     /// Returns the store's current and compact revisions.
     pub fn revisions(&self) -> StoreRevisions {
-        lock(&self.history).revisions
+        self.history.lock().revisions
     }
 
     /// Returns the batches that hold the revisions from `from` to `until`, or `None` if the ring no
     /// longer has the first of them.
     pub fn recent_batches(&self, from: Revision, until: Revision) -> Option<Vec<Arc<EventBatch>>> {
-        let ring = &lock(&self.history).ring;
+        let ring = &self.history.lock().ring;
         let mut batches = ring.since(from, ring.next_seq(), usize::MAX)?;
         batches.retain(|batch| batch.first <= until);
         Some(batches)
@@ -249,7 +244,7 @@ impl WatchHub {
     /// batch, in order.
     pub fn on_applied(&self, batch: AppliedBatch) {
         {
-            let mut history = lock(&self.history);
+            let mut history = self.history.lock();
             history.revisions = StoreRevisions {
                 revision: batch.revision.max(history.revisions.revision),
                 compact: batch.compact.max(history.revisions.compact),
@@ -262,9 +257,9 @@ impl WatchHub {
     /// Handles a replacement of the whole state. All streams are evicted, and continue from their
     /// positions in the new history.
     pub fn on_state_replaced(&self, revisions: StoreRevisions) {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         {
-            let mut history = lock(&self.history);
+            let mut history = self.history.lock();
             history.revisions = revisions;
             history.ring.clear(revisions.revision);
             registry.next_seq = history.ring.next_seq();
@@ -282,13 +277,13 @@ impl WatchHub {
         if revisions.revision > current.revision {
             self.on_state_replaced(revisions);
         } else if revisions.compact > current.compact {
-            lock(&self.history).revisions.compact = revisions.compact;
+            self.history.lock().revisions.compact = revisions.compact;
         }
     }
 
     /// Ends all streams.
     pub fn close(&self) {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         registry.closed = true;
         let queued_upto = registry.dispatched;
         registry.evict_all(queued_upto);
@@ -298,7 +293,7 @@ impl WatchHub {
 
     /// Returns the subscription for a new stream.
     pub fn subscribe(&self) -> Subscription {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         let id = registry.next_stream;
         registry.next_stream += 1;
         Subscription { id, receiver: None }
@@ -308,12 +303,12 @@ impl WatchHub {
     /// after each batch, so that watches can register.
     fn dispatch_all(&self) -> bool {
         loop {
-            let mut registry = lock(&self.registry);
+            let mut registry = self.registry.lock();
             if registry.closed {
                 return true;
             }
             let (batch, revisions, end_seq) = {
-                let history = lock(&self.history);
+                let history = self.history.lock();
                 (
                     history.ring.at_or_after(registry.next_seq).cloned(),
                     history.revisions,
@@ -398,11 +393,11 @@ impl WatchHub {
         spec: &WatchSpec,
         next: Revision,
     ) -> AttachOutcome {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         if registry.closed {
             return AttachOutcome::Closed;
         }
-        let history = lock(&self.history);
+        let history = self.history.lock();
         // Mutant M50: a watch from a compacted revision silently starts at a later one.
         if mutant!("M50", next < history.revisions.compact, false) {
             return AttachOutcome::Compacted(history.revisions.compact);
@@ -449,7 +444,7 @@ impl WatchHub {
 
     /// Removes a watch from the index.
     pub fn detach(&self, subscription: &Subscription, watch: WatchId) {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         if let Some(range) = registry
             .streams
             .get_mut(&subscription.id)
@@ -461,7 +456,7 @@ impl WatchHub {
 
     /// Removes a stream and all of its watches from the index.
     pub fn unsubscribe(&self, subscription: &Subscription) {
-        lock(&self.registry).evict(subscription.id, Revision::ZERO);
+        self.registry.lock().evict(subscription.id, Revision::ZERO);
     }
 }
 

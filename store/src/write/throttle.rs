@@ -4,11 +4,11 @@
 //! space can come back. Limiting the rate to a share of the spare space keeps that below the space
 //! that there is, however fast clients write.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::kv::KvError;
+use parking_lot::Mutex;
 
 /// One second of writes, through all voters, may take the spare space divided by this.
 const SPARE_SPACE_DIVISOR: u64 = 16;
@@ -42,7 +42,7 @@ impl Throttle {
     /// Sets the rate from the space that a quorum of the voters has above the reserve. Returns
     /// whether a write has had to wait since the last call.
     pub(crate) fn update(&self, spare_bytes: u64, voters: usize) -> bool {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let share = spare_bytes / SPARE_SPACE_DIVISOR / voters.max(1) as u64;
         let rate = share.max(MIN_BYTES_PER_SECOND);
         state.bytes_per_second = Some(rate);
@@ -54,7 +54,7 @@ impl Throttle {
     /// # Errors
     /// Returns [`KvError::TooManyRequests`] if too many writes are waiting already.
     pub(super) fn charge(&self, bytes: u64, now: MonoTime) -> Result<Duration, KvError> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let Some(rate) = state.bytes_per_second.filter(|_| bytes > 0) else {
             return Ok(Duration::ZERO);
         };

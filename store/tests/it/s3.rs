@@ -5,7 +5,7 @@ use std::future::pending;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -18,6 +18,7 @@ use kontiki_store::snapshot::fetch::{RemoteStore, SavedSnapshot, save};
 use kontiki_store::snapshot::file::{SnapshotFile, status};
 use kontiki_store::snapshot::location::SnapshotLocation;
 use kontiki_store::snapshot::location::s3::S3Options;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -70,7 +71,7 @@ impl S3Server {
                         let service = service.clone();
                         let mut stalled = stalled.clone();
                         let is_second_part = logged.contains("partNumber=2&");
-                        request_log.lock().unwrap().push(logged);
+                        request_log.lock().push(logged);
                         async move {
                             if is_second_part {
                                 drop(stalled.wait_for(|stalled| !stalled).await);
@@ -125,7 +126,6 @@ impl S3Server {
     fn count_requests(&self, pattern: &str) -> usize {
         self.requests
             .lock()
-            .unwrap()
             .iter()
             .filter(|request| request.contains(pattern))
             .count()
@@ -206,7 +206,6 @@ async fn snapshot_round_trips_through_multipart_upload() {
         server
             .requests
             .lock()
-            .unwrap()
             .iter()
             .filter(|request| request.contains("partNumber="))
             .cloned()

@@ -1,10 +1,11 @@
 //! Tests the Rust client against a cluster.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_sdk::proto::{self, PatchType};
 use kontiki_sdk::{Api, Client, Code, Config, Controller, Error, Event, Informer, Key, Selection};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -71,7 +72,7 @@ async fn verbs_errors_and_warnings(fixture: &Fixture) {
     let warnings = Arc::new(Mutex::new(String::new()));
     let seen = warnings.clone();
     let client = connect(fixture, "kontiki").await;
-    let client = client.on_warning(move |text| seen.lock().unwrap().push_str(text));
+    let client = client.on_warning(move |text| seen.lock().push_str(text));
     let api = client.api::<Value>("v1", "configmaps");
     let key = Key::new("default", "a");
     let dry_run = api.with_options(proto::WriteOptions {
@@ -80,7 +81,7 @@ async fn verbs_errors_and_warnings(fixture: &Fixture) {
     });
     let misspelled = config_map(json!({"name": "a", "lables": {}}));
     dry_run.create(&misspelled).await.unwrap();
-    assert!(warnings.lock().unwrap().contains("lables"));
+    assert!(warnings.lock().contains("lables"));
     let error = status(api.get(&key).await);
     assert_eq!((&*error.reason, error.http_status), ("NotFound", Some(404)));
 
@@ -99,7 +100,7 @@ async fn verbs_errors_and_warnings(fixture: &Fixture) {
     let invalid = config_map(json!({"name": "Not Valid", "anotations": {}}));
     let error = status(api.create(&invalid).await);
     assert_eq!(error.causes[0].0, "metadata.name");
-    assert!(warnings.lock().unwrap().contains("anotations"));
+    assert!(warnings.lock().contains("anotations"));
 
     let mistyped = client.api::<Vec<u8>>("v1", "configmaps");
     let informer = Informer::start(mistyped.watch(&selection).unwrap(), |_, _, _| {});

@@ -1,9 +1,8 @@
 //! The progress bar of commands that read or write a whole store.
 
-use std::sync::Mutex;
-
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kontiki_store::snapshot::Progress;
+use parking_lot::Mutex;
 
 /// A progress bar that is drawn only on a terminal, and cleared when it is dropped.
 pub struct ProgressDisplay {
@@ -27,10 +26,7 @@ impl ProgressDisplay {
     }
 
     pub fn update(&self, progress: Progress) {
-        let mut phase = self
-            .phase
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut phase = self.phase.lock();
         if *phase != progress.phase {
             *phase = progress.phase;
             let template = if progress.total == 0 {

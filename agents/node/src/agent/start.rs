@@ -2,13 +2,14 @@
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Task;
 use kontiki_base::limits;
 use kontiki_client::api::Client;
 use kontiki_client::transport::ServerPool;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::error::NodeError;

@@ -2,7 +2,7 @@
 //! share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use kontiki_base::Revision;
@@ -10,6 +10,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Object;
 use kontiki_model::Kind;
 use kontiki_model::feed::{Replica, TopicChange, topic};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::reflector::ReflectorEvent;
@@ -29,10 +30,6 @@ struct Subscriber {
     /// `None` before its first read.
     changed: Mutex<Option<BTreeSet<(String, String)>>>,
     wake: Notify,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Default)]
@@ -67,7 +64,7 @@ pub struct FeedCache {
 impl FeedCache {
     /// Applies one update. Subscribers see all of it or none of it.
     pub(crate) fn apply<'a>(&self, changes: impl IntoIterator<Item = &'a TopicChange>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let subscribers: Vec<_> = state.subscribers.iter().filter_map(Weak::upgrade).collect();
         for change in changes {
             let interested = subscribers.iter();
@@ -76,7 +73,7 @@ impl FeedCache {
                 .collect();
             state.replica.apply(change, |key| {
                 for subscriber in &interested {
-                    if let Some(changed) = &mut *lock(&subscriber.changed) {
+                    if let Some(changed) = &mut *subscriber.changed.lock() {
                         changed.insert((change.topic.clone(), key.to_owned()));
                         subscriber.wake.notify_one();
                     }
@@ -91,11 +88,11 @@ impl FeedCache {
     }
 
     pub(super) fn mark_disconnected(&self) {
-        lock(&self.state).is_live = false;
+        self.state.lock().is_live = false;
     }
 
     pub(super) fn with_replica<T>(&self, read: impl FnOnce(&Replica) -> T) -> T {
-        read(&lock(&self.state).replica)
+        read(&self.state.lock().replica)
     }
 
     /// Completes once a component has subscribed. Only the feed's client may call this, once.
@@ -106,7 +103,7 @@ impl FeedCache {
     /// Returns the `resourceVersion` of an object that a pod mounts. Returns `None` if it is not
     /// known, or may be outdated because the feed is disconnected.
     pub(super) fn version(&self, kind: Kind, key: &ObjectKey) -> Option<Bytes> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let version = state
             .replica
             .get(topic::VERSIONS, &topic::version_key(kind, key));
@@ -115,7 +112,7 @@ impl FeedCache {
 
     /// Records the `services_checksum` of a pod set.
     pub(crate) fn expect_services(&self, checksum: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.expected_services = checksum;
         state.has_expected_services = false;
         state.compare_services();
@@ -124,7 +121,7 @@ impl FeedCache {
     /// Returns the Services whose `namespace/name` starts with `prefix`. Returns `None` if one may
     /// be missing that the server knew when it last sent pods.
     pub(super) fn services(&self, prefix: &str) -> Option<BTreeMap<String, Bytes>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         (state.is_live && state.has_expected_services).then(|| state.replica.services(prefix))
     }
 
@@ -137,7 +134,7 @@ impl FeedCache {
             changed: Mutex::new(None),
             wake: Notify::new(),
         });
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.subscribers.retain(|other| other.strong_count() > 0);
         state.subscribers.push(Arc::downgrade(&subscriber));
         self.subscribed.notify_one();
@@ -200,11 +197,11 @@ impl Subscription<'_> {
     }
 
     fn try_next(&self) -> Option<Vec<Record>> {
-        let state = lock(&self.cache.state);
+        let state = self.cache.state.lock();
         if !state.has_synced {
             return None;
         }
-        let Some(changed) = lock(&self.subscriber.changed).replace(BTreeSet::new()) else {
+        let Some(changed) = self.subscriber.changed.lock().replace(BTreeSet::new()) else {
             let records = state.replica.records(&self.subscriber.accepts_topic);
             let records = records.map(|(topic, key, value)| Record {
                 topic: topic.to_owned(),

@@ -3,7 +3,7 @@
 //! objects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
@@ -13,6 +13,7 @@ use kontiki_client::error::ApiError;
 use kontiki_model::Kind;
 use kontiki_model::feed::topic::SHARED_KINDS;
 use kontiki_model::feed::{PodInfo, Publisher, TopicChange};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
@@ -34,7 +35,7 @@ pub(super) async fn run(
     });
     let policy_exists = Notify::new();
     let on_event = &|kind, event| {
-        let mut feed = feed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut feed = feed.lock();
         feed.apply_event(kind, event);
         feed.publish(cache);
         if feed.has_policies() {

@@ -4,7 +4,7 @@
 //! restarted without a server.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use kontiki_base::{Code, Revision, limits};
 use kontiki_client::api::{Client, Object, Scope};
 use kontiki_client::error::ApiError;
 use kontiki_model::Kind;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::feed_cache::FeedCache;
@@ -97,9 +98,8 @@ impl ObjectCache {
             .then_some(entry.value)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<CacheKey, CacheEntry>> {
-        // Poisoning is harmless: a panic cannot leave this map of plain values half-updated.
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<CacheKey, CacheEntry>> {
+        self.cache.lock()
     }
 
     fn insert(&self, key: CacheKey, value: Value, feed_version: Option<Bytes>) -> Arc<Value> {

@@ -3,11 +3,12 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
+use parking_lot::Mutex;
 
 use super::driver::{CgroupDriver, driver_path, pod_cgroup, pod_cgroup_by_uid};
 use crate::pod_spec::resources::{
@@ -191,7 +192,7 @@ impl CgroupManager<'_> {
     fn update_qos_weight(&self, qos_cgroup: &str, use_minimum: bool) {
         // Makes reading the weights and writing their sum atomic.
         static UPDATE_LOCK: Mutex<()> = Mutex::new(());
-        let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = UPDATE_LOCK.lock();
         let sums = [
             ("cpu.shares", "CPUShares", 2, 262_144),
             ("cpu.weight", "CPUWeight", 1, 10_000),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
@@ -11,6 +11,7 @@ use hickory_server::proto::op::{Message, Query};
 use hickory_server::proto::rr::Name;
 use kontiki_base::env::Env;
 use kontiki_base::limits;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::cache::{QueryKey, ResponseCache};
@@ -47,10 +48,7 @@ struct ClientPermit<'a> {
 
 impl Drop for ClientPermit<'_> {
     fn drop(&mut self) {
-        let mut open = self
-            .open_by_client
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open_by_client.lock();
         if let Some(count) = open.remove(&self.client).filter(|count| *count > 1) {
             open.insert(self.client, count - 1);
         }
@@ -122,11 +120,7 @@ impl Forwarder {
         checking_disabled: bool,
     ) -> Option<Message> {
         let key = QueryKey::new(query, dnssec_ok, checking_disabled);
-        let cached = self
-            .cache
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&key, self.env.now_mono());
+        let cached = self.cache.lock().get(&key, self.env.now_mono());
         if cached.is_some() {
             self.metrics.cache_hits.inc();
             return cached;
@@ -134,18 +128,12 @@ impl Forwarder {
         let _client_permit = self.client_permit(client)?;
         let _permit = self.permits.try_acquire().ok()?;
         let response = self.join_or_start_query(query, &key)?.await;
-        self.in_flight
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&key);
+        self.in_flight.lock().remove(&key);
         response
     }
 
     fn client_permit(&self, client: IpAddr) -> Option<ClientPermit<'_>> {
-        let mut open = self
-            .open_by_client
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open_by_client.lock();
         let count = open.entry(client).or_default();
         if *count >= MAX_OPEN_PER_CLIENT {
             return None;
@@ -158,10 +146,7 @@ impl Forwarder {
     }
 
     fn join_or_start_query(&self, query: &Query, key: &QueryKey) -> Option<PendingResponse> {
-        let mut in_flight = self
-            .in_flight
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut in_flight = self.in_flight.lock();
         if let Some(pending) = in_flight.get(key) {
             return Some(pending.clone());
         }
@@ -176,12 +161,9 @@ impl Forwarder {
         let owned_key = key.clone();
         let pending = async move {
             let (response, size) = upstream.query(&query, &owned_key).await?;
-            cache.lock().unwrap_or_else(PoisonError::into_inner).insert(
-                owned_key,
-                &response,
-                size,
-                env.now_mono(),
-            );
+            cache
+                .lock()
+                .insert(owned_key, &response, size, env.now_mono());
             Some(response)
         };
         let pending = pending.boxed().shared();

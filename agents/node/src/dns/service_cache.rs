@@ -1,7 +1,6 @@
 //! The node's cache of Services and EndpointSlices, indexed for DNS lookups.
 
 use std::collections::BTreeSet;
-use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -9,6 +8,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::api::{Object, key_of};
 use kontiki_model::Kind;
 use kontiki_model::dns::{Answer, DnsIndex, QueryType, Zones};
+use parking_lot::{RwLock, RwLockWriteGuard};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -65,7 +65,7 @@ impl ServiceCache {
 
     /// Looks up a name. Returns `None` instead of a negative answer until the cache has synced.
     pub(super) fn lookup(&self, name: &str, query_type: QueryType) -> Option<Answer> {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         let answer = state.index.lookup(&self.zones, name, query_type);
         let is_reliable = !matches!(answer, Answer::Negative { .. }) || state.synced == [true; 2];
         is_reliable.then_some(answer)
@@ -117,7 +117,7 @@ impl ServiceCache {
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 
     fn apply_event<T: DeserializeOwned>(&self, ops: &IndexOps<T>, event: ReflectorEvent) {

@@ -3,13 +3,14 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use hickory_server::proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_server::proto::rr::{Name, RecordType};
 use kontiki_base::env::{Env, MonoTime};
+use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -86,7 +87,7 @@ impl Upstream {
 
     /// Replaces the servers. If they have changed, their health is reset.
     pub(super) fn set_servers(&self, servers: Vec<SocketAddr>) {
-        let mut current = self.servers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.servers.write();
         if *current != servers {
             tracing::info!(
                 ?servers,
@@ -98,19 +99,14 @@ impl Upstream {
         }
     }
 
-    fn health(&self) -> std::sync::MutexGuard<'_, UpstreamHealth> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    fn health(&self) -> parking_lot::MutexGuard<'_, UpstreamHealth> {
+        self.health.lock()
     }
 
     /// Returns whether a query should be forwarded now. While the servers are down, only one query
     /// per [`PROBE_INTERVAL`] is admitted.
     pub(super) fn admit_query(&self) -> bool {
-        if self
-            .servers
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .is_empty()
-        {
+        if self.servers.read().is_empty() {
             return false;
         }
         let mut health = self.health();
@@ -126,7 +122,7 @@ impl Upstream {
 
     /// Returns the servers if they are down and pods still send queries for them.
     pub(super) fn dead_servers(&self) -> Vec<SocketAddr> {
-        let servers = self.servers.read().unwrap_or_else(PoisonError::into_inner);
+        let servers = self.servers.read();
         let health = self.health();
         let is_recent = self.env.now_mono().since(health.last_result) < OUTAGE_REPORT_TTL;
         if is_recent && health.unanswered >= MAX_UNANSWERED_QUERIES {
@@ -139,11 +135,7 @@ impl Upstream {
     /// Returns the first usable response and its size in bytes, or else a refusal. Returns `None`
     /// if no server responds.
     pub(super) async fn query(&self, query: &Query, key: &QueryKey) -> Option<(Message, usize)> {
-        let servers = self
-            .servers
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let servers = self.servers.read().clone();
         let responses_before = self.health().responses;
         let deadline = async {
             tokio::select! {

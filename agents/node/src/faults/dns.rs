@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::Name;
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_experiment::fault::{DnsCode, Fault};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of queries that one fault delays at a time. Further ones get SERVFAIL.
 const MAX_DELAYED_QUERIES: usize = 256;
@@ -33,7 +34,7 @@ fn has_name(query: &str, name: &str) -> bool {
 
 impl DnsFaults {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, DnsRule>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn set(&self, id: &str, rule: DnsRule) {

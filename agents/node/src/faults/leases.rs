@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_experiment::duration::HumanDuration;
 use kontiki_experiment::fault::{Fault, Injector};
 use kontiki_experiment::lease::{PodLease, RETENTION};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::dns::{DnsFaults, DnsRule};
 use super::holder::freezer;
@@ -78,7 +79,7 @@ impl FaultLeases {
     }
 
     fn lock(&self) -> MutexGuard<'_, Leases> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock()
     }
 
     /// Thaws the containers whose holder was killed together with the previous agent.

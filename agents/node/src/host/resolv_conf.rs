@@ -2,9 +2,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use kontiki_proto::cri as wire;
+use parking_lot::Mutex;
 
 use super::blocking;
 
@@ -32,15 +33,12 @@ impl ResolvConfFile {
     pub(crate) async fn reload(&self) -> io::Result<()> {
         let path = self.path.clone();
         let latest = blocking::run(move || HostResolvConf::read(path.as_deref())).await?;
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = latest;
+        *self.latest.lock() = latest;
         Ok(())
     }
 
     pub(crate) fn latest(&self) -> HostResolvConf {
-        self.latest
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.latest.lock().clone()
     }
 }
 

@@ -1,9 +1,9 @@
 //! A bounded cache whose entries expire.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kontiki_base::env::MonoTime;
+use parking_lot::{Mutex, MutexGuard};
 
 /// When the cache is full, a new entry replaces the one that expires first.
 pub(crate) struct TtlCache<K, V> {
@@ -20,8 +20,7 @@ impl<K: Ord + Clone, V: Clone> TtlCache<K, V> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<K, (V, MonoTime)>> {
-        // Poisoning is harmless: a panic cannot leave an entry partially updated.
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     pub(crate) fn get(&self, key: &K, now: MonoTime) -> Option<V> {

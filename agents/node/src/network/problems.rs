@@ -1,7 +1,8 @@
 //! The problems of the node's pod network, which become its `PodNetworkProblem` condition.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The part of the agent that found a problem. Each has at most one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +21,7 @@ pub struct NetworkProblems(Mutex<BTreeMap<Source, String>>);
 
 impl NetworkProblems {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Source, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Sets or clears the problem of `source`, and logs the change.

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
 use kontiki_base::env::{Env, MonoTime, WallMs};
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::proxy::reserved::{DEFAULT_PROXY_METRICS_ADDRESS, PROXY_HEALTH_PORT};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use super::http_server::{Handler, Reply, immediate, json_reply, listen, text_reply};
@@ -55,7 +56,7 @@ impl ProxyHealth {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Records that the kernel is about to receive an update.

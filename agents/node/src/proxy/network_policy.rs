@@ -1,12 +1,11 @@
 //! Enforces NetworkPolicies on the node's pods. The feed carries the policies that select them, and
 //! the addresses of their peers.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::feed::{apply_policy_record, is_policy_topic};
 use kontiki_model::proxy::policies::TABLE;
 use kontiki_model::proxy::{Policies, Update};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::nftables::{self, RuleSource};
@@ -74,7 +73,7 @@ impl PolicyCache {
     }
 
     fn policies(&self) -> MutexGuard<'_, Policies> {
-        self.policies.lock().unwrap_or_else(PoisonError::into_inner)
+        self.policies.lock()
     }
 
     fn apply(&self, records: &[Record]) {

@@ -1,7 +1,7 @@
 //! The Service proxy's cache of Services and EndpointSlices, from which the nftables rules are
 //! generated.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -12,6 +12,7 @@ use kontiki_client::error::ApiError;
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::proxy::rules::TABLE;
 use kontiki_model::proxy::{NodeNetwork, Proxy, Update};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
 
@@ -102,7 +103,7 @@ impl ServiceCache {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Reads the proxy's state under its lock.

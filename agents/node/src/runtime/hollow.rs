@@ -15,8 +15,8 @@ mod journal;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use kontiki_base::env::Env;
 use kontiki_machinery::cidr;
 use kontiki_machinery::hash::fnv64;
 use kontiki_proto::cri as wire;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::journal::{Journal, JournalRecord};
 use super::{
@@ -300,7 +301,7 @@ impl HollowRuntime {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().expect("no holder of this lock can panic");
+        let mut state = self.state.lock();
         state.kill_expired_pods(self.now());
         state
     }

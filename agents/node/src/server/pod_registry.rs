@@ -1,10 +1,11 @@
 //! The node's pods as the sync loop last saw them, shared with the kubelet API server.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use super::probe_metrics::ProbeMetrics;
@@ -24,8 +25,7 @@ pub struct PodRegistry {
 
 impl PodRegistry {
     fn lock(&self) -> MutexGuard<'_, PodsByUid> {
-        // Poisoning is harmless: a panic cannot leave this map of plain values partially updated.
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pods.lock()
     }
 
     /// Adds or replaces a pod. `pod` carries the status that was last reported.

@@ -1,11 +1,11 @@
 //! The results and durations of container probes, for `/metrics/probes`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_model::meta;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
@@ -38,7 +38,7 @@ impl Default for ProbeMetrics {
 
 impl ProbeMetrics {
     fn series(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Labels>>> {
-        self.series.lock().unwrap_or_else(PoisonError::into_inner)
+        self.series.lock()
     }
 
     pub(super) fn record(

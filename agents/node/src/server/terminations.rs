@@ -2,9 +2,9 @@
 //! the node reports.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of label combinations. Terminations with further combinations are not counted.
 const MAX_SERIES: usize = 1_024;
@@ -27,7 +27,7 @@ pub(super) struct Terminations(Mutex<State>);
 
 impl Terminations {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Counts the terminations that are new in a pod's status. Those in the first status happened

@@ -1,7 +1,6 @@
 //! Collects container stats from the CRI runtime and joins them with the node's pods.
 
 use std::path::Path;
-use std::sync::PoisonError;
 
 use super::container_usage::ContainerUsage;
 use super::shared::ServerState;
@@ -34,12 +33,7 @@ pub(super) async fn collect(
         }
         usage.pod = Some(pod);
     }
-    // Poisoning is harmless: a panic cannot leave these plain values partially updated.
-    let cpu_ns = server
-        .cpu_meter
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .update(&mut containers);
+    let cpu_ns = server.cpu_meter.lock().update(&mut containers);
     let sum = |field: fn(&ContainerUsage) -> u64| containers.iter().map(field).sum();
     let total = ResourceUsage {
         cpu_ns,

@@ -4,10 +4,10 @@
 //! pod is queued, so the queue stays bounded while no server is reachable.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kontiki_base::limits;
 use kontiki_proto::node as pb;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Pod statuses that are waiting to be sent. Holds only the newest status of each pod.
@@ -19,8 +19,7 @@ pub struct StatusOutbox {
 
 impl StatusOutbox {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, pb::PodStatus>> {
-        // Poisoning is harmless: a panic cannot leave this map of plain values half-updated.
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     /// Queues a status, replacing any older one of the same pod.

@@ -2,14 +2,15 @@
 //! each PV until this node has removed its data, or moved it to the trash.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kontiki_base::local_storage;
 use kontiki_client::api::{Object, Scope};
 use kontiki_model::{Kind, finalizers, meta, pv_helpers};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::context::VolumeContext;
@@ -31,8 +32,8 @@ struct ReclaimQueue {
 }
 
 impl ReclaimQueue {
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, PersistentVolume>> {
-        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, PersistentVolume>> {
+        self.volumes.lock()
     }
 
     fn upsert(&self, object: &Object) {

@@ -1,9 +1,10 @@
 //! Caches of compiled regular expressions for CEL, and the cost of compiling and matching them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use kontiki_base::limits;
+use parking_lot::RwLock;
 
 use super::{CostBudget, EvalError, fail};
 use crate::schema::pattern::{self, Pattern};
@@ -48,17 +49,13 @@ pub(super) fn get_or_compile(
         return Ok(cached.clone());
     }
     budget.charge_steps(10 * text.len() + CASE_FOLDING_STEPS * count_case_folded_classes(text))?;
-    let shared = SHARED_CACHE
-        .read()
-        .unwrap_or_else(PoisonError::into_inner)
-        .get(text)
-        .cloned();
+    let shared = SHARED_CACHE.read().get(text).cloned();
     let compiled = match shared {
         Some(compiled) => compiled,
         None => {
             let compiled = Arc::new(compile(text, budget)?);
             insert(
-                &mut SHARED_CACHE.write().unwrap_or_else(PoisonError::into_inner),
+                &mut SHARED_CACHE.write(),
                 MAX_SHARED_ENTRIES,
                 text,
                 &compiled,

@@ -3,7 +3,7 @@
 //! The provider's keys (JWKS) are fetched when a token needs them, and stay in use while the
 //! provider is unreachable.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -16,6 +16,7 @@ use kontiki_proto::dependency::DependencyHealth;
 use kontiki_proto::dial::DialOptions;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::{list_at, str_at};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::claim_mapping::{
@@ -248,10 +249,7 @@ impl OidcAuthenticator {
     }
 
     fn cached_jwks(&self) -> Arc<Jwks> {
-        self.jwks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.jwks.lock().clone()
     }
 
     async fn refresh_jwks(&self, env: &dyn Env) -> Arc<Jwks> {
@@ -266,7 +264,7 @@ impl OidcAuthenticator {
                 fetch_failed: fetched.is_err(),
                 keys: fetched.unwrap_or_else(|_| cached.keys.clone()),
             };
-            *self.jwks.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(jwks);
+            *self.jwks.lock() = Arc::new(jwks);
         }
         self.cached_jwks()
     }

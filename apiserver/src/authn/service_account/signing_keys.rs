@@ -5,46 +5,29 @@
 //! oldest is removed once all of its tokens have expired. Tokens in Secrets never expire, so the
 //! public half of a removed key is kept. It verifies only those tokens.
 
-use super::imported_keys::ImportedKey;
-use crate::storage::keys::SIGNING_KEYS_PREFIX;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use jsonwebtoken::Algorithm;
-use jsonwebtoken::DecodingKey;
-use jsonwebtoken::EncodingKey;
-use jsonwebtoken::Header;
-use kontiki_base::KeyRange;
-use kontiki_base::Revision;
-use kontiki_base::env::Env;
-use kontiki_base::env::MonoTime;
-use kontiki_base::kv::Compare;
-use kontiki_base::kv::CompareOp;
-use kontiki_base::kv::CompareTarget;
-use kontiki_base::kv::Consistency;
-use kontiki_base::kv::DeleteReq;
-use kontiki_base::kv::KeyValue;
-use kontiki_base::kv::Kv;
-use kontiki_base::kv::KvError;
-use kontiki_base::kv::Op;
-use kontiki_base::kv::PutReq;
-use kontiki_base::kv::RangeReq;
-use kontiki_base::kv::Txn;
-use kontiki_base::limits;
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header};
+use kontiki_base::env::{Env, MonoTime};
+use kontiki_base::kv::{
+    Compare, CompareOp, CompareTarget, Consistency, DeleteReq, KeyValue, Kv, KvError, Op, PutReq,
+    RangeReq, Txn,
+};
+use kontiki_base::{KeyRange, Revision, limits};
 use kontiki_registry::status::Status;
-use rcgen::CertificateParams;
-use rcgen::KeyPair;
-use rcgen::PKCS_ECDSA_P256_SHA256;
+use parking_lot::RwLock;
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde::Serialize;
-use serde_json::Value;
-use serde_json::json;
-use std::sync::Arc;
-use std::sync::PoisonError;
-use std::sync::RwLock;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use serde_json::{Value, json};
 use tokio::sync::Mutex;
+
+use super::imported_keys::ImportedKey;
+use crate::storage::keys::SIGNING_KEYS_PREFIX;
 
 /// The public half of a retired key is stored in base64 under the prefix, followed by this marker,
 /// its creation time, a dot and its ID. Servers of earlier releases skip such entries.
@@ -270,10 +253,7 @@ fn now_secs(env: &dyn Env) -> i64 {
 
 impl KeyCache {
     fn snapshot(&self) -> (Arc<KeySet>, Option<MonoTime>) {
-        self.cached
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.cached.read().clone()
     }
 
     /// Returns the cached keys, and reloads them if they have expired. Falls back to the expired
@@ -361,8 +341,7 @@ impl KeyCache {
                 .collect(),
             revision: response.revision,
         });
-        *self.cached.write().unwrap_or_else(PoisonError::into_inner) =
-            (key_set.clone(), Some(env.now_mono()));
+        *self.cached.write() = (key_set.clone(), Some(env.now_mono()));
         Ok(key_set)
     }
 }

@@ -1,11 +1,12 @@
 //! [`Aggregator`]: the APIs that extension API servers serve, and their discovery documents.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use kontiki_base::env::Env;
 use kontiki_base::problem::Problem;
 use kontiki_registry::aggregation::{self, RemoteApi};
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
+use parking_lot::RwLock;
 
 use super::availability::AvailabilityMetrics;
 use crate::egress::Egress;
@@ -45,14 +46,11 @@ pub(crate) struct AggregatedApis {
 
 impl AggregatedApis {
     pub(crate) fn snapshot(&self) -> Arc<Vec<AggregatedApi>> {
-        self.list
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.list.read().clone()
     }
 
     pub(crate) fn set(&self, apis: Vec<AggregatedApi>) {
-        *self.list.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(apis);
+        *self.list.write() = Arc::new(apis);
     }
 }
 

@@ -1,8 +1,8 @@
 //! The availability of aggregated APIs, as kube-aggregator's metrics report it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -22,7 +22,7 @@ pub(crate) struct AvailabilityMetrics(Mutex<BTreeMap<String, Availability>>);
 impl AvailabilityMetrics {
     /// Records the name of every aggregated API, with the reason if it is unavailable.
     pub(crate) fn record<'a>(&self, probed: impl Iterator<Item = (&'a str, Option<&'static str>)>) {
-        let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.0.lock();
         let mut previous = std::mem::take(&mut *current);
         for (name, reason) in probed {
             let mut api = previous.remove(name).unwrap_or_default();
@@ -40,7 +40,7 @@ impl AvailabilityMetrics {
         // The counter's family would have the gauge's name, which OpenMetrics forbids. A gauge can
         // carry the counter's full name instead.
         let outages = Family::<[(&str, String); 2], Gauge>::default();
-        for (name, api) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        for (name, api) in &*self.0.lock() {
             let name = ("name", name.clone());
             unavailable
                 .get_or_create(std::array::from_ref(&name))

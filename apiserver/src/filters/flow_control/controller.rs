@@ -2,7 +2,7 @@
 //! its priority level has free seats.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
@@ -11,6 +11,7 @@ use kontiki_registry::authz::User;
 use kontiki_registry::flow_control::dispatcher::{DispatchDecision, Dispatcher, Ticket};
 use kontiki_registry::flow_control::schema::FlowSchema;
 use kontiki_registry::status::Status;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -90,7 +91,7 @@ impl FlowController {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, DispatchState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn configure(&self, schemas: &[Value], levels: &[Value]) {
@@ -100,7 +101,7 @@ impl FlowController {
             .into_iter()
             .map(Arc::new)
             .collect();
-        let mut current = self.schemas.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.schemas.write();
         // Without this reset, the metrics would keep the series of every deleted FlowSchema.
         if current
             .iter()
@@ -117,7 +118,7 @@ impl FlowController {
         user: &User,
         attrs: &RequestAttributes,
     ) -> Option<Arc<FlowSchema>> {
-        let schemas = self.schemas.read().unwrap_or_else(PoisonError::into_inner);
+        let schemas = self.schemas.read();
         schemas
             .iter()
             .find(|schema| schema.matches(user, &attrs.verb, attrs.target()))

@@ -5,7 +5,8 @@
 //! cache that a controller reads is loaded, or the objects that it creates exist.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::storage::Storage;
 
@@ -143,7 +144,7 @@ pub(super) struct Startup(Mutex<BTreeSet<&'static str>>);
 
 impl Startup {
     pub(super) fn is_done(&self, storage: &Storage, step: &Step) -> bool {
-        let mut done = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut done = self.0.lock();
         if !done.contains(step.name) && step.condition.is_met(storage) {
             done.insert(step.name);
         }

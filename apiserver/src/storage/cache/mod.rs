@@ -25,7 +25,7 @@ mod selectable;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +34,7 @@ use kontiki_base::env::Env;
 use kontiki_base::kv::{Event, KeyValue, Kv, KvError, RangeReq, WatchMsg, WatchReq};
 use kontiki_base::{KeyRange, Revision, limits};
 use kontiki_registry::resource_type::ResourceType;
+use parking_lot::{Mutex, RwLock};
 use resource::{AppliedBatch, InitialList, Phase, ResourceCache};
 use retention::Retention;
 use tokio::sync::watch;
@@ -126,7 +127,7 @@ impl WatchCache {
             );
         }
         self.quorum_lost.send_replace(lost);
-        let caches = self.caches.read().unwrap_or_else(PoisonError::into_inner);
+        let caches = self.caches.read();
         caches.values().for_each(|cache| cache.wake_watchers());
     }
 
@@ -219,17 +220,15 @@ impl WatchCache {
         retention.trim(self.env.now_mono());
     }
 
-    fn lock_retention(&self) -> std::sync::MutexGuard<'_, Retention> {
-        self.retention
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    fn lock_retention(&self) -> parking_lot::MutexGuard<'_, Retention> {
+        self.retention.lock()
     }
 
     /// Evicts expired changes, and drops the caches of resource types that are no longer served.
     /// `is_served` returns whether a storage prefix belongs to a served type.
     pub(crate) fn prune(&self, is_served: impl Fn(&[u8]) -> bool) {
         self.lock_retention().trim(self.env.now_mono());
-        let mut caches = self.caches.write().unwrap_or_else(PoisonError::into_inner);
+        let mut caches = self.caches.write();
         caches.retain(|prefix, cache| {
             let keep = is_served(prefix);
             if !keep {
@@ -246,7 +245,7 @@ impl WatchCache {
     /// Returns the cache that a key belongs to: the one with the longest matching prefix that ends
     /// at a slash.
     fn cache_for_key(&self, key: &[u8]) -> Option<Arc<ResourceCache>> {
-        let caches = self.caches.read().unwrap_or_else(PoisonError::into_inner);
+        let caches = self.caches.read();
         let slashes = (0..key.len()).rev().filter(|i| key[*i] == b'/');
         slashes
             .map(|i| &key[..=i])
@@ -255,7 +254,7 @@ impl WatchCache {
 
     /// Terminates every cache and every watch, which makes their clients relist.
     fn reset(&self) {
-        let mut caches = self.caches.write().unwrap_or_else(PoisonError::into_inner);
+        let mut caches = self.caches.write();
         for cache in caches.values() {
             cache.terminate();
         }
@@ -265,7 +264,7 @@ impl WatchCache {
 
     /// Returns the cache of a resource type if it is ready.
     pub(crate) fn get_ready(&self, resource_type: &ResourceType) -> Option<Arc<ResourceCache>> {
-        let caches = self.caches.read().unwrap_or_else(PoisonError::into_inner);
+        let caches = self.caches.read();
         caches
             .get(resource_type.storage_prefix(None).as_bytes())
             .filter(|c| c.phase() == Phase::Ready)
@@ -294,7 +293,7 @@ impl WatchCache {
 
     fn register(self: &Arc<Self>, resource_type: &Arc<ResourceType>) -> Arc<ResourceCache> {
         let prefix = Bytes::from(resource_type.storage_prefix(None));
-        let mut caches = self.caches.write().unwrap_or_else(PoisonError::into_inner);
+        let mut caches = self.caches.write();
         if let Some(cache) = caches
             .get(&prefix)
             .filter(|c| c.phase() != Phase::Terminated)
@@ -436,7 +435,7 @@ impl WatchCache {
 
     /// Returns the number of cached objects per resource, for metrics.
     pub(crate) fn object_counts(&self) -> Vec<(String, usize)> {
-        let caches = self.caches.read().unwrap_or_else(PoisonError::into_inner);
+        let caches = self.caches.read();
         caches
             .values()
             .map(|c| (c.resource_type.group_resource(), c.count_and_bytes().0))
@@ -445,7 +444,7 @@ impl WatchCache {
 
     /// Returns the approximate memory use in bytes of all objects, and of all recent changes.
     pub(crate) fn memory_usage(&self) -> (usize, usize) {
-        let caches = self.caches.read().unwrap_or_else(PoisonError::into_inner);
+        let caches = self.caches.read();
         (
             caches.values().map(|c| c.count_and_bytes().1).sum(),
             self.lock_retention().used_bytes(),

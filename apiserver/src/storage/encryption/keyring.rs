@@ -2,12 +2,13 @@
 //! file is invalid, the previous providers stay in use.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use kontiki_base::kv::{KeyValue, KvError, PutReq};
 use kontiki_base::problem::Problem;
 use kontiki_proto::dependency::DependencyHealth;
+use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
@@ -56,10 +57,7 @@ impl Keyring {
     }
 
     pub(super) fn providers(&self) -> Arc<Providers> {
-        self.providers
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.providers.read().clone()
     }
 
     pub(crate) fn key_names(&self) -> KeyNames {
@@ -76,10 +74,7 @@ impl Keyring {
         if text != *current_text {
             let providers = parse_config(&file.path, &text)?;
             providers.refresh().await?;
-            *self
-                .providers
-                .write()
-                .unwrap_or_else(PoisonError::into_inner) = providers;
+            *self.providers.write() = providers;
             *current_text = text;
             self.needs_rewrite.store(true, Ordering::SeqCst);
             tracing::info!(file = %file.path.display(), "reloaded the encryption configuration");

@@ -5,7 +5,7 @@
 //! wait for the plugin, and keep working while it is down.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use kontiki_proto::kms::key_management_service_client::KeyManagementServiceClien
 use kontiki_proto::kms::{
     DecryptRequest, EncryptRequest, EncryptedObject, SourceType, StatusRequest,
 };
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use ring::aead::{AES_256_GCM, LessSafeKey};
 use ring::hkdf::{HKDF_SHA256, Prk};
@@ -80,7 +81,7 @@ impl KmsProvider {
     }
 
     fn lock_seeds(&self) -> MutexGuard<'_, Seeds> {
-        self.seeds.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seeds.lock()
     }
 
     fn plugin_error(&self, cause: &str) -> EncryptionError {

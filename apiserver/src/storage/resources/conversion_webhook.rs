@@ -1,13 +1,14 @@
 //! A CRD's conversion webhook settings, and a bounded cache of the objects that it has converted.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_base::{Revision, limits};
 use kontiki_registry::dynamic_admission::client_config::{ClientConfig, ClientConfigError};
 use kontiki_registry::dynamic_admission::conversion;
 use kontiki_registry::resource_type::ResourceType;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::storage::cache::change::CachedObject;
@@ -56,8 +57,8 @@ impl ConversionWebhook {
         self.lock_cache().insert(key, object);
     }
 
-    fn lock_cache(&self) -> std::sync::MutexGuard<'_, ConversionCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cache(&self) -> parking_lot::MutexGuard<'_, ConversionCache> {
+        self.cache.lock()
     }
 }
 

@@ -1,12 +1,13 @@
 //! The OpenAPI documents of one set of resource types, generated on first use.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use kontiki_base::limits;
 use kontiki_registry::openapi::{self, gnostic, v2};
 use kontiki_registry::resource_table::Registry;
+use parking_lot::Mutex;
 
 /// The OpenAPI documents that have been generated so far.
 #[derive(Debug, Default)]
@@ -35,7 +36,7 @@ impl OpenApiCache {
         version: &str,
     ) -> Option<Bytes> {
         let key = openapi::group_version_path(group, version);
-        let cache = || self.v3.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || self.v3.lock();
         if let Some(document) = cache().get(&key) {
             return Some(document.clone());
         }

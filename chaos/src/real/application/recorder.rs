@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kontiki_agents::experiment::RunHost;
 use kontiki_base::BoxFuture;
 use kontiki_experiment::probe::Failure;
 use kontiki_experiment::status::{InjectionState, InjectionStatus, Run, Sample, millis};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::history::{
@@ -125,10 +126,7 @@ impl RunHost for ExperimentRecorder {
     fn save(&self, run: Run) -> BoxFuture<'_, ()> {
         // The runner first saves when it starts its clock.
         let start = *self.start.get_or_init(|| self.run.now());
-        let mut recorded = self
-            .recorded_injections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut recorded = self.recorded_injections.lock();
         for injection in &run.injections {
             if injection.state != InjectionState::Active && recorded.insert(injection.index) {
                 self.record_injection(start, injection);
@@ -138,7 +136,7 @@ impl RunHost for ExperimentRecorder {
     }
 
     fn observe(&self, probe: &str, Sample { span, result }: &Sample) {
-        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut results = self.results.lock();
         let previous = results.insert(probe.to_owned(), result.is_ok());
         if previous == Some(result.is_ok()) {
             return;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::Result;
 use axum::extract::Request;
@@ -13,6 +13,7 @@ use axum::response::{Html, IntoResponse as _, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -107,7 +108,6 @@ impl Mock {
 
     pub(super) fn failed_calls(&self, caller: IpAddr) -> u64 {
         let calls = self.shared.failed_calls.lock();
-        let calls = calls.expect("the lock is not poisoned");
         calls.get(&caller).copied().unwrap_or(0)
     }
 }
@@ -177,7 +177,7 @@ impl Shared {
     /// Returns how a call fails, and counts it if it does.
     fn fail_call(&self, caller: IpAddr) -> Option<Failure> {
         let how = *self.failures.borrow().get(&caller)?;
-        let mut calls = self.failed_calls.lock().expect("the lock is not poisoned");
+        let mut calls = self.failed_calls.lock();
         *calls.entry(caller).or_default() += 1;
         Some(how)
     }
@@ -222,7 +222,7 @@ impl Shared {
             None => {}
         }
         if self.which == Dependency::BackupBucket {
-            let mut bucket = self.bucket.lock().expect("the lock is not poisoned");
+            let mut bucket = self.bucket.lock();
             return bucket.respond(&request, body);
         }
         responses::respond(self.which, &self.url, request.uri.path(), &body)

@@ -31,9 +31,11 @@ mod real_nodes;
 mod restarts;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::cluster::LocalCluster;
 use super::monitor::{self, MemberMonitor};
@@ -193,11 +195,7 @@ impl Injector {
 
     /// Returns the faults attempted so far, in time order.
     pub(crate) fn injections(&self) -> Vec<InjectedFault> {
-        let mut injections = self
-            .injections
-            .lock()
-            .expect("the lock is not poisoned")
-            .clone();
+        let mut injections = self.injections.lock().clone();
         injections.sort_by_key(|s| s.at);
         injections
     }
@@ -260,7 +258,7 @@ impl Injector {
     async fn hold(&self, id: u32, duration: Duration, ended: impl Future<Output = ()>) {
         let from = self.run.now();
         let _ = tokio::time::timeout(duration, ended).await;
-        let mut in_effect = self.in_effect.lock().expect("the lock is not poisoned");
+        let mut in_effect = self.in_effect.lock();
         in_effect.insert(id, (from, self.run.now()));
     }
 
@@ -338,7 +336,7 @@ impl Injector {
         } else {
             targets.servers.len()
         };
-        let mut impaired = self.impaired.lock().expect("the lock is not poisoned");
+        let mut impaired = self.impaired.lock();
         let others = impaired
             .iter()
             .filter(|s| !targets.servers.contains(s))
@@ -372,10 +370,7 @@ impl Injector {
                 ));
                 continue;
             }
-            self.impaired
-                .lock()
-                .expect("the lock is not poisoned")
-                .remove(server);
+            self.impaired.lock().remove(server);
         }
     }
 
@@ -439,11 +434,7 @@ impl Injector {
             at,
             kind: kind.to_owned(),
             variant: entry.fault.variant(),
-            in_effect: self
-                .in_effect
-                .lock()
-                .expect("the lock is not poisoned")
-                .remove(&id),
+            in_effect: self.in_effect.lock().remove(&id),
             members: targets.servers.clone(),
             nodes: nodes.clone(),
             pods: Vec::new(),
@@ -489,15 +480,12 @@ impl Injector {
             members,
             outcome,
         };
-        self.injections
-            .lock()
-            .expect("the lock is not poisoned")
-            .push(injected);
+        self.injections.lock().push(injected);
     }
 
     /// Deletes some pods with every fault, so that the controllers have work to do during it.
     async fn delete_some_pods(&self) {
-        let pods = self.pods.lock().expect("the lock is not poisoned").clone();
+        let pods = self.pods.lock().clone();
         let Some((mut pods, deployment)) = pods
             .zip(self.plan.workload.deployment)
             .filter(|_| !self.plan.workload.failover)

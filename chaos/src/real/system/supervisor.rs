@@ -9,12 +9,13 @@
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use tokio::process::Command;
 use tokio::sync::watch;
 
@@ -128,12 +129,12 @@ impl Process {
 
     /// Changes the spec, with effect from the next start.
     pub(crate) fn update_spec(&self, update: impl FnOnce(&mut ProcessSpec)) {
-        update(&mut self.spec.lock().expect("the lock is not poisoned"));
+        update(&mut self.spec.lock());
     }
 
     /// Returns the unexpected exits so far.
     pub(crate) fn unexpected_exits(&self) -> Vec<UnexpectedExit> {
-        self.exits.lock().expect("the lock is not poisoned").clone()
+        self.exits.lock().clone()
     }
 
     /// Makes the supervisor start the process whenever it is not running.
@@ -223,7 +224,7 @@ async fn supervise(
 ) {
     while enabled_rx.wait_for(|enabled| *enabled).await.is_ok() && enabled_rx.has_changed().is_ok()
     {
-        let mut spec = spec.lock().expect("the lock is not poisoned").clone();
+        let mut spec = spec.lock().clone();
         if let Some((default_binary, other_binary)) = spec
             .alternate_binary
             .as_ref()
@@ -263,7 +264,7 @@ async fn supervise(
             }
         };
         if *enabled_rx.borrow() {
-            let mut exits = exits.lock().expect("the lock is not poisoned");
+            let mut exits = exits.lock();
             if exits.len() < MAX_RECORDED_EXITS {
                 let description = status.map_or_else(|| "unknown".into(), describe_exit);
                 exits.push(UnexpectedExit {

@@ -12,13 +12,14 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, Write as _};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_local::host::tool;
 use kontiki_proto::env::SystemEnv;
+use parking_lot::Mutex;
 
 use super::run_scope::RunScope;
 
@@ -57,7 +58,7 @@ impl Watchdog {
     }
 
     fn send(&self, line: &str) {
-        let mut child = self.child.lock().expect("the lock is not poisoned");
+        let mut child = self.child.lock();
         if let Some(pipe) = child.stdin.as_mut() {
             // If the watchdog has died, the next run cleans up instead, because it removes the
             // leftovers of dead runs.
@@ -88,7 +89,7 @@ impl Watchdog {
     /// Reports that cleanup is complete and waits for the watchdog to exit.
     pub(crate) fn shut_down(&self) {
         self.send("done");
-        let mut child = self.child.lock().expect("the lock is not poisoned");
+        let mut child = self.child.lock();
         drop(child.stdin.take());
         let _ = child.wait();
     }

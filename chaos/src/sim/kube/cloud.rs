@@ -3,12 +3,12 @@
 //! It has three node groups. The cheapest is out of stock, the next accepts scale-ups but never
 //! delivers instances, and the most expensive is slow.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_agents::autoscale::{CloudProvider, ProviderError, ProviderFuture};
 use kontiki_base::env::WallMs;
 use kontiki_control::autoscale::cluster_autoscaler::{Instance, Node, NodeGroup, Settings};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -45,7 +45,7 @@ impl SimCloud {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the numbers of the machines that have finished booting.

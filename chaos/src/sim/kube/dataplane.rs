@@ -5,7 +5,7 @@
 //! while the agent is down.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::{Object, key_of};
@@ -14,6 +14,7 @@ use kontiki_control::dns::{Answer, DnsIndex, QueryType, RecordData, Zones};
 use kontiki_control::proxy::{NodeNetwork, Protocol, Proxy, ServiceAddr};
 use kontiki_node::api::feed_cache::FeedCache;
 use kontiki_node::api::reflector::ReflectorEvent;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::history::NodeActivity;
@@ -67,7 +68,7 @@ pub async fn run(
         service_addrs: BTreeMap::new(),
     });
     let handle = &|kind, event| {
-        let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dataplane = dataplane.lock();
         dataplane.handle_event(kind, event);
         if dataplane.known_keys.len() == 2 {
             tables.send_replace(dataplane.tables());

@@ -7,13 +7,14 @@ pub mod timeline;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use kontiki_base::ids::{LogIndex, LogPos, MemberId, Revision, Term};
 use kontiki_base::kv::{Event as KvEvent, EventKind};
 use kontiki_machinery::hash::Fnv64;
 use kontiki_store::raft::{AppliedBatch, ApplySink};
 use kontiki_store::simulated::Member;
+use parking_lot::{Mutex, MutexGuard};
 use timeline::Timeline;
 use tokio::sync::mpsc;
 
@@ -112,7 +113,7 @@ impl Oracle {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Checks that a member that has just started, and has not contacted its peers yet, still has

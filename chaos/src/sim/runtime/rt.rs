@@ -5,13 +5,14 @@
 //! seeded. When no task is ready, time jumps to the next timer. A killed process first stops being
 //! polled, and only then are its tasks dropped, so its destructors cannot send anything.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use kontiki_base::BoxFuture;
 use kontiki_base::env::{Abort, Env, MonoTime, Task, WallMs};
 use kontiki_proto::process::{Process, Queued, spawn_in};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Builder;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -162,7 +163,7 @@ impl SimProcess {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub const fn node(&self) -> NodeId {

@@ -13,11 +13,12 @@
 //! - Calls that a transport may retry transparently can arrive twice.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::net::PeerHandler;
 use kontiki_store::net::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -163,7 +164,7 @@ impl Net {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     pub const fn trace(&self) -> &Arc<Trace> {

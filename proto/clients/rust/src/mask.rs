@@ -5,8 +5,9 @@
 
 use std::any::type_name;
 use std::collections::btree_map::{BTreeMap, Entry};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tonic::Code;
 
@@ -27,7 +28,7 @@ impl MaskedTypes {
         resource: &proto::Resource,
         masked: &proto::Object,
     ) {
-        let mut types = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut types = self.0.lock();
         if let Entry::Vacant(entry) = types.entry(masked_type::<T>(resource))
             && let Some(drops) = drops_marker::<T>(masked)
         {
@@ -40,7 +41,7 @@ impl MaskedTypes {
         resource: &proto::Resource,
         _object: &T,
     ) -> Result<()> {
-        let types = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let types = self.0.lock();
         if types.get(&masked_type::<T>(resource)) != Some(&true) {
             return Ok(());
         }

@@ -10,7 +10,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr as UnixAddr, UnixListener};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Lies between the default ports of the second and the third server of `kontiki up`.
 const PORTS: Range<u16> = 12_400..22_300;
@@ -48,7 +49,7 @@ fn reserve(port: u16) -> io::Result<SocketAddr> {
     let name = UnixAddr::from_abstract_name(format!("kontiki-port-{port}"))?;
     let reservation = UnixListener::bind_addr(&name)?;
     let address = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr()?;
-    let mut reservations = RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut reservations = RESERVATIONS.lock();
     reservations.push_front(reservation);
     reservations.truncate(MAX_RESERVATIONS);
     Ok(address)

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kontiki_cluster::config::node_groups::AutoscalerArgs;
 use kontiki_proto::provider as pb;
 use kontiki_proto::provider::cloud_provider_server::{CloudProvider, CloudProviderServer};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
@@ -185,10 +186,7 @@ impl NodePool {
     }
 
     fn instances(&self) -> MutexGuard<'_, BTreeMap<String, Instance>> {
-        let mut instances = self
-            .instances
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut instances = self.instances.lock();
         instances.retain(|_, instance| !(*instance.stop.borrow() && instance.task.is_finished()));
         instances
     }

@@ -4,12 +4,13 @@
 use std::fs::OpenOptions;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -55,10 +56,7 @@ impl StateFile {
 
     #[cfg(test)]
     fn state(&self) -> State {
-        self.state
-            .lock()
-            .expect("the lock is never poisoned")
-            .clone()
+        self.state.lock().clone()
     }
 
     fn record_pid(&self, name: &str, pid: i32) {
@@ -68,7 +66,7 @@ impl StateFile {
     /// Changes the state and saves it. A failed write is only logged: a full disk must not end
     /// supervision and orphan the children.
     pub(super) fn update(&self, change: impl FnOnce(&mut State)) {
-        let mut state = self.state.lock().expect("the lock is never poisoned");
+        let mut state = self.state.lock();
         change(&mut state);
         if let Err(e) = self.layout.save(&state) {
             tracing::warn!(

@@ -44,10 +44,11 @@ mod tests;
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 pub use exec::TestbedError;
 use kontiki_control::cluster_network::ClusterNetwork;
+use parking_lot::{RwLock, RwLockReadGuard};
 pub(crate) use plan::{NodePlan, Plan, overlaps_node_network};
 pub use preflight::preflight;
 pub use standalone::StandaloneNode;
@@ -117,15 +118,13 @@ impl Testbed {
     }
 
     fn begin_change(&self) -> RwLockReadGuard<'_, ()> {
-        self.change_lock
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.change_lock.read()
     }
 
     /// Restarts containerd on every running node where it has died. Does nothing while nodes are
     /// being created or removed.
     pub(crate) fn restart_dead_runtimes(&self) {
-        let Ok(_exclusive) = self.change_lock.try_write() else {
+        let Some(_exclusive) = self.change_lock.try_write() else {
             return;
         };
         for index in network::node_indices(&self.plan.prefix) {

@@ -1,7 +1,7 @@
 //! Problems and metrics of what the whole process shares: its log, its trace export and its tasks.
 
 use std::collections::BTreeMap;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use kontiki_base::env::{Env as _, MonoTime};
@@ -9,6 +9,7 @@ use kontiki_base::problem::Problem;
 use kontiki_proto::dependency::MAX_SILENCE;
 use kontiki_proto::env::{SystemEnv, task_panics};
 use kontiki_proto::line_writer::LineWriter;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -72,7 +73,7 @@ impl Health {
 }
 
 fn health() -> MutexGuard<'static, Health> {
-    HEALTH.lock().unwrap_or_else(PoisonError::into_inner)
+    HEALTH.lock()
 }
 
 pub(super) fn record_export_start() {

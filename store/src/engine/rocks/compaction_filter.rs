@@ -7,11 +7,12 @@
 
 use std::collections::VecDeque;
 use std::ffi::CStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use kontiki_base::ids::Revision;
 use kontiki_mvcc::keys::RevisionStamp;
 use kontiki_mvcc::{ObsoleteFilter, Space};
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{CompactionDecision, Range};
@@ -54,7 +55,7 @@ const MAX_PENDING: usize = 16;
 
 impl GcTracker {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the token that a snapshot must hold. Call this before taking the snapshot.

@@ -12,12 +12,13 @@
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use kontiki_base::ids::{LogPos, Revision};
 use kontiki_base::invariant::Invariant;
 use kontiki_mvcc::{Batch, Space};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::event_listener::{
     DBBackgroundErrorReason, EventListener, FlushJobInfo, MutableStatus,
@@ -142,7 +143,7 @@ const MAX_PENDING_COMMITS: usize = 8192;
 
 impl FlushTracker {
     fn record_commit(&self, seqno: u64, mark: AppliedMark) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.pending.len() >= MAX_PENDING_COMMITS {
             let mut keep = false;
             state.pending.retain(|_| {
@@ -154,25 +155,18 @@ impl FlushTracker {
     }
 
     fn record_flush(&self, seqno: u64) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         while let Some((_, mark)) = state.pending.pop_front_if(|(s, _)| *s <= seqno) {
             state.advance(mark);
         }
     }
 
     fn advance(&self, mark: AppliedMark) {
-        self.state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .advance(mark);
+        self.state.lock().advance(mark);
     }
 
     fn flushed(&self) -> AppliedMark {
-        self.state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .flushed
-            .clone()
+        self.state.lock().flushed.clone()
     }
 }
 
@@ -256,19 +250,13 @@ impl RocksEngine {
     }
 
     pub(super) fn current(&self) -> Arc<DbHandle> {
-        self.current
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.current.read().clone()
     }
 
     /// Takes the commit lock and returns the database to write to. Fails if the next start would
     /// open a different generation.
     fn lock_for_write(&self) -> Result<(MutexGuard<'_, u64>, Arc<DbHandle>), EngineError> {
-        let newest = self
-            .newest_generation
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let newest = self.newest_generation.lock();
         let handle = self.current();
         if handle.generation == *newest {
             return Ok((newest, handle));
@@ -321,8 +309,8 @@ impl RocksEngine {
             }
         };
         handle.flushes.advance(mark.clone());
-        let mut applied = self.applied.lock().unwrap_or_else(PoisonError::into_inner);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(handle);
+        let mut applied = self.applied.lock();
+        *self.current.write() = Arc::new(handle);
         *applied = mark.clone();
         drop(applied);
         old.replaced.store(true, Ordering::Release);
@@ -375,15 +363,12 @@ impl Engine for RocksEngine {
         handle
             .flushes
             .record_commit(handle.db().latest_sequence_number(), mark.clone());
-        *self.applied.lock().unwrap_or_else(PoisonError::into_inner) = mark;
+        *self.applied.lock() = mark;
         Ok(())
     }
 
     fn applied(&self) -> AppliedMark {
-        self.applied
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.applied.lock().clone()
     }
 
     fn flushed(&self) -> AppliedMark {
@@ -509,7 +494,7 @@ impl Engine for RocksEngine {
     }
 
     fn reclaim_space(&self) -> Result<(), EngineError> {
-        let Ok(_guard) = self.compaction_lock.try_lock() else {
+        let Some(_guard) = self.compaction_lock.try_lock() else {
             return Ok(());
         };
         self.drop_compacted_files()?;

@@ -614,7 +614,7 @@ async fn read_is_authorized_after_its_read_barrier() {
             value: "secret".into(),
             ..PutReq::default()
         });
-        *server.member.consensus.unapplied.lock().unwrap() =
+        *server.member.consensus.unapplied.lock() =
             vec![Command::Auth(AuthCommand::Enable), secret];
         let result = if in_txn {
             let step = pb::RequestOp {

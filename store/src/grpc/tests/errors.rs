@@ -332,13 +332,7 @@ async fn produce_membership_errors(produced: &mut ProducedErrors) {
         move_leader(0xb22).await,
         EtcdError::TimeoutLeaderFail,
     );
-    server
-        .member
-        .consensus
-        .unreachable
-        .lock()
-        .unwrap()
-        .push(other);
+    server.member.consensus.unreachable.lock().push(other);
     let promote = cluster()
         .member_promote(pb::MemberPromoteRequest { id: learner.id })
         .await;
@@ -347,7 +341,7 @@ async fn produce_membership_errors(produced: &mut ProducedErrors) {
         promote,
         EtcdError::Unhealthy,
     );
-    server.member.consensus.unreachable.lock().unwrap().clear();
+    server.member.consensus.unreachable.lock().clear();
     server
         .member
         .consensus

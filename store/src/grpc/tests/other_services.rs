@@ -128,7 +128,6 @@ async fn members_are_listed_and_changed() {
         .consensus
         .unreachable
         .lock()
-        .unwrap()
         .push(kontiki_base::ids::MemberId::new(member.id));
     let unhealthy = code_and_message(
         server

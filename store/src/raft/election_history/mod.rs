@@ -14,7 +14,7 @@ mod file;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
@@ -22,6 +22,7 @@ use kontiki_base::ids::MemberId;
 use kontiki_base::limits;
 use kontiki_proto::store as pb;
 use openraft::raft::{VoteRequest, VoteResponse};
+use parking_lot::{Mutex, MutexGuard};
 use pb::observation::What;
 
 use self::cause::{Evidence, determine_cause};
@@ -151,7 +152,7 @@ impl ElectionHistory {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn record(&self, state: &mut State, term: u64, event: What) {

@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_base::ids::{LogPos, MemberId};
 use openraft::{Config, SnapshotPolicy};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -128,7 +129,7 @@ async fn load_member(config: &mut RaftConfig, cluster: u64) -> Result<LoadedMemb
         identity::claim_dir(dir, cluster, id, is_empty)?;
     }
     if let Some(owner) = &opened.owner {
-        *owner.lock().unwrap_or_else(PoisonError::into_inner) = Some(id);
+        *owner.lock() = Some(id);
     }
     let history_path = opened
         .dir
@@ -407,7 +408,7 @@ fn open_storage(storage: Storage, cluster: u64) -> Result<OpenedStorage, StartEr
             inline,
         } => {
             recreate_dir(&scratch)?;
-            let stored_id = *owner.lock().unwrap_or_else(PoisonError::into_inner);
+            let stored_id = *owner.lock();
             Ok(OpenedStorage {
                 engine,
                 disk,

@@ -2,9 +2,10 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::Weak;
 
 use kontiki_base::ids::LogIndex;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::applier::{Applier, ApplyJob};
@@ -31,7 +32,8 @@ impl ApplyHandle {
                     .map_err(|_| stopped_error())?;
             }
             Self::Inline(applier) => {
-                lock(&*applier.upgrade().ok_or_else(stopped_error)?).handle_job(make_job(done))
+                let applier = applier.upgrade().ok_or_else(stopped_error)?;
+                applier.lock().handle_job(make_job(done))
             }
         }
         reply.await.map_err(|_| stopped_error())?
@@ -76,13 +78,9 @@ impl Drop for FreezeGuard<'_> {
             }
             ApplyHandle::Inline(applier) => {
                 if let Some(applier) = applier.upgrade() {
-                    lock(&applier).handle_job(job);
+                    applier.lock().handle_job(job);
                 }
             }
         }
     }
-}
-
-pub(crate) fn lock(applier: &Mutex<Applier>) -> MutexGuard<'_, Applier> {
-    applier.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -7,11 +7,12 @@
 //! record stays unreadable.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use kontiki_base::ids::Revision;
 use kontiki_mvcc::{Batch, SweepCache};
+use parking_lot::Mutex;
 
 use crate::engine::Engine;
 
@@ -50,7 +51,7 @@ impl Sweeper {
     pub(crate) fn scan(&self) -> io::Result<SweepBatch> {
         let generation = self.generation.load(Ordering::Acquire);
         let view = self.engine.snapshot();
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if cache.0 != generation {
             *cache = (generation, SweepCache::default());
         }

@@ -1,10 +1,10 @@
 //! Tracks this member's in-flight proposals until it applies them or knows that they are lost.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kontiki_base::ids::{LogPos, MemberId, Term};
 use kontiki_mvcc::Outcome;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::raft::types::Origin;
@@ -52,7 +52,7 @@ impl PendingProposals {
     }
 
     fn lock(&self) -> MutexGuard<'_, PendingTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Registers a proposal that can only be appended in `term`.

@@ -2,7 +2,7 @@
 //! openraft which snapshots exist.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -10,10 +10,11 @@ use kontiki_base::env::Env;
 use kontiki_base::ids::LogPos;
 use kontiki_base::limits;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::applier::{Applier, ApplyJob};
-use super::apply_handle::{ApplyHandle, lock};
+use super::apply_handle::ApplyHandle;
 use super::compaction_sweep::Sweeper;
 use crate::engine::{AppliedMark, Engine};
 use crate::raft::task::run_blocking;
@@ -96,7 +97,7 @@ impl StateMachine {
                     .map_err(|_| io::Error::other("the apply thread has stopped"))?;
             }
             ApplyExecutor::Inline(applier) => {
-                let mut applier = lock(applier);
+                let mut applier = applier.lock();
                 applier.handle_job(job);
                 while *applier.sweeping.borrow() {
                     let result = applier.sweeper.scan();

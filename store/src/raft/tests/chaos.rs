@@ -14,12 +14,13 @@
 //! watch channel. Two runs of a seed are therefore similar but not identical.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_base::ids::Revision;
 use kontiki_base::kv::KvError;
+use parking_lot::Mutex;
 
 use super::sim_cluster::{SimCluster, next_random, put, read, write};
 use crate::raft::{Consensus, RaftNode};
@@ -51,7 +52,7 @@ struct Shared {
 
 impl Shared {
     fn pick_node(&self, seed: &mut u64) -> Option<Arc<RaftNode>> {
-        let nodes = self.nodes.lock().unwrap();
+        let nodes = self.nodes.lock();
         nodes[(next_random(seed) % nodes.len() as u64) as usize].clone()
     }
 
@@ -74,7 +75,6 @@ async fn run_writer(shared: Arc<Shared>, writer_id: u64, mut seed: u64) {
         shared
             .history
             .lock()
-            .unwrap()
             .writes
             .extend(keys.iter().map(|k| (k.clone(), WriteOutcome::Unknown)));
         let value = "v".repeat((next_random(&mut seed) % 900) as usize);
@@ -83,14 +83,14 @@ async fn run_writer(shared: Arc<Shared>, writer_id: u64, mut seed: u64) {
             .await;
         if let Ok(outcomes) = outcome {
             assert_eq!(outcomes.len(), keys.len());
-            let mut history = shared.history.lock().unwrap();
+            let mut history = shared.history.lock();
             for key in keys {
                 history.writes.insert(key.clone(), WriteOutcome::Acked);
                 history.acked.push(key);
             }
         } else if matches!(outcome, Err(KvError::NoLeader | KvError::TooLarge)) {
             let refused = keys.into_iter().map(|key| (key, WriteOutcome::Refused));
-            shared.history.lock().unwrap().writes.extend(refused);
+            shared.history.lock().writes.extend(refused);
         }
     }
 }
@@ -102,7 +102,7 @@ async fn run_reader(shared: Arc<Shared>, mut seed: u64) {
             continue;
         };
         let acked: Vec<String> = {
-            let history = shared.history.lock().unwrap();
+            let history = shared.history.lock();
             let latest = history.acked.iter().rev().take(10);
             let sampled = (0..5).filter_map(|_| {
                 history
@@ -117,12 +117,11 @@ async fn run_reader(shared: Arc<Shared>, mut seed: u64) {
         let is_running = shared
             .nodes
             .lock()
-            .unwrap()
             .iter()
             .flatten()
             .any(|n| Arc::ptr_eq(n, &node));
         if barrier_result.is_err() || !is_running {
-            shared.history.lock().unwrap().failed_reads += 1;
+            shared.history.lock().failed_reads += 1;
             continue;
         }
         let view = node.engine().snapshot();
@@ -134,7 +133,7 @@ async fn run_reader(shared: Arc<Shared>, mut seed: u64) {
                 node.id()
             );
         }
-        shared.history.lock().unwrap().reads += 1;
+        shared.history.lock().reads += 1;
     }
 }
 
@@ -146,16 +145,16 @@ async fn run_nemesis_step(cluster: &mut SimCluster, shared: &Shared, seed: &mut 
     let is_running = cluster.hosts[n].node.is_some();
     match next_random(seed) % 14 {
         0..=2 if is_running => {
-            shared.nodes.lock().unwrap()[n] = None;
+            shared.nodes.lock()[n] = None;
             cluster.crash(n).await;
         }
         3 if is_running => {
-            shared.nodes.lock().unwrap()[n] = None;
+            shared.nodes.lock()[n] = None;
             cluster.stop(n).await;
         }
         0..=5 if !is_running => {
             cluster.start(n).await;
-            shared.nodes.lock().unwrap()[n] = cluster.hosts[n].node.clone();
+            shared.nodes.lock()[n] = cluster.hosts[n].node.clone();
         }
         4 => cluster.isolate(n),
         5 => cluster.partition(n, m),
@@ -196,7 +195,7 @@ async fn run(seed: u64) {
     }
     cluster.heal();
     cluster.start_all().await;
-    *shared.nodes.lock().unwrap() = cluster.hosts.iter().map(|host| host.node.clone()).collect();
+    *shared.nodes.lock() = cluster.hosts.iter().map(|host| host.node.clone()).collect();
     tokio::time::sleep(Duration::from_secs(3)).await;
     shared.stop.send_replace(true);
     while let Some(result) = clients.join_next().await {
@@ -209,7 +208,7 @@ async fn run(seed: u64) {
         "seed {seed}: a write to the healed cluster failed: {final_write:?}"
     );
     cluster.converge().await;
-    check_history(&cluster, &shared.history.lock().unwrap(), seed);
+    check_history(&cluster, &shared.history.lock(), seed);
 }
 
 fn check_history(cluster: &SimCluster, history: &History, seed: u64) {

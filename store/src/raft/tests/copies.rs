@@ -47,7 +47,7 @@ async fn follower_with_an_older_copy_catches_up_from_the_log_or_a_snapshot() {
         cluster.converge().await;
         assert_eq!(cluster.causes(follower), ["rolled-back"]);
         assert_eq!(cluster.causes(leader), [""; 0]);
-        let counts = cluster.network.lock().unwrap().message_counts.clone();
+        let counts = cluster.network.lock().message_counts.clone();
         assert_eq!(counts.contains_key(&PeerRpc::Snapshot), pause_seconds > 0);
         wait_for("the member may vote again", 5, || {
             cluster
@@ -83,9 +83,9 @@ async fn member_with_an_older_copy_does_not_elect_a_leader_without_its_lost_entr
         cluster.heal();
         if !is_reachable_at_start {
             // Vote requests arrive before any report does.
-            cluster.network.lock().unwrap().dropped_rpc = Some(PeerRpc::Admin);
+            cluster.network.lock().dropped_rpc = Some(PeerRpc::Admin);
             tokio::time::sleep(Duration::from_secs(2)).await;
-            cluster.network.lock().unwrap().dropped_rpc = None;
+            cluster.network.lock().dropped_rpc = None;
         }
         tokio::time::sleep(Duration::from_secs(4)).await;
         assert_eq!(cluster.leader(), None);
@@ -130,10 +130,10 @@ async fn member_with_an_older_copy_does_not_acknowledge_a_deposed_leader() {
     let copy = copies[usize::from(restored == second)].take().unwrap();
     cluster.replace_data(restored, copy);
     // The member can ask the new leader, but gets no messages from it that would update its term.
-    cluster.network.lock().unwrap().dropped_rpc = Some(PeerRpc::Heartbeat);
+    cluster.network.lock().dropped_rpc = Some(PeerRpc::Heartbeat);
     cluster.start(restored).await;
     assert_eq!(cluster.node(restored).probe().wal.vote.unwrap().term, term);
-    cluster.network.lock().unwrap().dropped_rpc = None;
+    cluster.network.lock().dropped_rpc = None;
     cluster.heal();
     cluster.converge().await;
     assert!(read(&cluster.hosts[deposed].engine, "acked").is_some());
@@ -172,9 +172,9 @@ async fn copy_beside_the_original_is_refused() {
         assert_eq!(cluster.node(original).inner.peers.problems(later), []);
 
         // A copy that reaches no peer at first stops as soon as it does.
-        cluster.network.lock().unwrap().dropped_rpc = Some(PeerRpc::Admin);
+        cluster.network.lock().dropped_rpc = Some(PeerRpc::Admin);
         let copy = cluster.start_copy(original).await.unwrap();
-        cluster.network.lock().unwrap().dropped_rpc = None;
+        cluster.network.lock().dropped_rpc = None;
         wait_for("the copy stops", 5, || {
             let fatal = copy.status().borrow().fatal.clone();
             fatal.is_some_and(|reason| reason.contains("is a copy"))

@@ -228,7 +228,6 @@ async fn leader_uses_updated_peer_url() {
         cluster
             .network
             .lock()
-            .unwrap()
             .heartbeat_addrs
             .get(&(node.id(), moved_id))
             .cloned()

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use kontiki_base::net::{NetError, PeerHandler, PeerNet, PeerRpc, PeerStream, Ref
 use kontiki_base::{BoxFuture, MemberId};
 use kontiki_mvcc::NEVER_COMPACTED;
 use kontiki_proto::env::SystemEnv;
+use parking_lot::Mutex;
 
 use super::sim_cluster::{OrderCheckingSink, write};
 use crate::engine::bulk_load::{BulkLoad, LeaseLookup, LoadMetadata};
@@ -221,7 +222,7 @@ struct DeferredHandler(Mutex<Option<Arc<dyn PeerHandler>>>);
 
 impl PeerHandler for DeferredHandler {
     fn handle(&self, rpc: PeerRpc, body: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        match &*self.0.lock().unwrap() {
+        match &*self.0.lock() {
             Some(handler) => handler.handle(rpc, body),
             None => Box::pin(async { Err("still starting".into()) }),
         }
@@ -232,7 +233,7 @@ impl PeerHandler for DeferredHandler {
         rpc: PeerRpc,
         stream: Box<dyn PeerStream>,
     ) -> BoxFuture<'static, Result<(), Refusal>> {
-        match &*self.0.lock().unwrap() {
+        match &*self.0.lock() {
             Some(handler) => handler.serve(rpc, stream),
             None => Box::pin(async { Err("still starting".into()) }),
         }
@@ -311,7 +312,7 @@ impl TcpHost {
             net,
         );
         let node = RaftNode::start(config).await?;
-        *self.handler.0.lock().unwrap() = Some(node.handler());
+        *self.handler.0.lock() = Some(node.handler());
         self.node = Some(node);
         Ok(())
     }
@@ -337,7 +338,7 @@ impl TcpHost {
 
     pub(super) async fn kill(&mut self) {
         self.server.take().unwrap().stop().await;
-        *self.handler.0.lock().unwrap() = None;
+        *self.handler.0.lock() = None;
         let node = self.node.take().unwrap();
         let engine = node.engine();
         node.kill().await;

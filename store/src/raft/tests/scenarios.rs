@@ -246,7 +246,7 @@ async fn lagging_member_receives_snapshot() {
     );
     cluster.start(lagging).await;
     cluster.converge().await;
-    assert!(cluster.network.lock().unwrap().message_counts[&PeerRpc::Snapshot] > 0);
+    assert!(cluster.network.lock().message_counts[&PeerRpc::Snapshot] > 0);
     // The installed snapshot is durable.
     cluster.crash(lagging).await;
     cluster.start(lagging).await;
@@ -382,7 +382,6 @@ async fn concurrent_reads_share_read_index_requests() {
     let before = cluster
         .network
         .lock()
-        .unwrap()
         .message_counts
         .get(&PeerRpc::ReadIndex)
         .copied()
@@ -395,8 +394,7 @@ async fn concurrent_reads_share_read_index_requests() {
             .into_iter()
             .all(|result| result.is_ok())
     );
-    let request_count =
-        cluster.network.lock().unwrap().message_counts[&PeerRpc::ReadIndex] - before;
+    let request_count = cluster.network.lock().message_counts[&PeerRpc::ReadIndex] - before;
     assert!(
         (1..=3).contains(&request_count),
         "{request_count} ReadIndex requests for 500 reads"
@@ -410,11 +408,11 @@ async fn append_acknowledgements_do_not_confirm_leadership() {
     let mut cluster = SimCluster::new(3, 29);
     cluster.start_all().await;
     let leader = cluster.wait_for_leader().await;
-    cluster.network.lock().unwrap().dropped_rpc = Some(PeerRpc::LastVoteTerm);
+    cluster.network.lock().dropped_rpc = Some(PeerRpc::LastVoteTerm);
     let node = cluster.node(leader);
     write(&node, "k", "v").await.unwrap();
     assert!(node.read_barrier().await.is_err());
-    cluster.network.lock().unwrap().dropped_rpc = None;
+    cluster.network.lock().dropped_rpc = None;
     node.read_barrier().await.unwrap();
 }
 
@@ -811,7 +809,7 @@ async fn snapshot_includes_users_and_roles() {
     );
     cluster.start(lagging).await;
     cluster.converge().await;
-    assert!(cluster.network.lock().unwrap().message_counts[&PeerRpc::Snapshot] > 0);
+    assert!(cluster.network.lock().message_counts[&PeerRpc::Snapshot] > 0);
     let view = cluster.hosts[lagging].engine.snapshot();
     let auth_status = auth::read_status(&*view).unwrap();
     assert!(auth_status.enabled);
@@ -902,18 +900,18 @@ async fn interrupted_snapshot_transfer_resumes() {
     );
     // The offer, the receiver's resume position and three chunks are delivered. Then the stream
     // breaks, and it breaks again a little later.
-    cluster.network.lock().unwrap().break_stream_after = Some((PeerRpc::Snapshot, 5));
+    cluster.network.lock().break_stream_after = Some((PeerRpc::Snapshot, 5));
     cluster.start(lagging).await;
-    while cluster.network.lock().unwrap().break_stream_after.is_some() {
+    while cluster.network.lock().break_stream_after.is_some() {
         sleep_ms(5).await;
     }
-    cluster.network.lock().unwrap().break_stream_after = Some((PeerRpc::Snapshot, 3));
+    cluster.network.lock().break_stream_after = Some((PeerRpc::Snapshot, 3));
     cluster.converge().await;
     assert!(
-        cluster.network.lock().unwrap().break_stream_after.is_none(),
+        cluster.network.lock().break_stream_after.is_none(),
         "the stream should have been broken twice"
     );
-    let sent_bytes = cluster.network.lock().unwrap().stream_bytes[&PeerRpc::Snapshot];
+    let sent_bytes = cluster.network.lock().stream_bytes[&PeerRpc::Snapshot];
     // Data in flight when the stream breaks is sent again, at most one chunk per break.
     let max_bytes = size + 2 * kontiki_base::limits::MAX_SNAPSHOT_CHUNK_BYTES as u64 + 16_384;
     // The checkpoint may lack the last write, which is then replicated from the log.
@@ -953,9 +951,9 @@ async fn stalled_snapshot_transfer_does_not_block_new_leader() {
         "the next leader has to send a snapshot, too"
     );
     // Only the offer and the receiver's resume position are delivered.
-    cluster.network.lock().unwrap().stall_stream_after = Some((PeerRpc::Snapshot, 2));
+    cluster.network.lock().stall_stream_after = Some((PeerRpc::Snapshot, 2));
     cluster.start(lagging).await;
-    while cluster.network.lock().unwrap().stall_stream_after.is_some() {
+    while cluster.network.lock().stall_stream_after.is_some() {
         sleep_ms(5).await;
     }
     cluster.isolate(old_leader);

@@ -2,8 +2,8 @@
 //! delayed, disks that can lose power, and tokio's paused clock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use kontiki_base::net::{
     PeerStreamHalves, Refusal,
 };
 use kontiki_mvcc::{Command, Outcome};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
 use crate::engine::Engine;
@@ -73,7 +74,7 @@ impl Env for TestEnv {
     }
 
     fn random_u64(&self) -> u64 {
-        let mut seed = self.seed.lock().unwrap();
+        let mut seed = self.seed.lock();
         next_random(&mut seed) ^ (next_random(&mut seed) << 32)
     }
 }
@@ -108,10 +109,6 @@ pub(super) struct NetworkState {
 pub(super) struct MemNet {
     local_id: MemberId,
     network: Arc<Mutex<NetworkState>>,
-}
-
-fn lock(network: &Mutex<NetworkState>) -> MutexGuard<'_, NetworkState> {
-    network.lock().unwrap()
 }
 
 impl NetworkState {
@@ -165,13 +162,14 @@ impl PeerNet for MemNet {
         let local_id = self.local_id;
         let network = self.network.clone();
         if rpc == PeerRpc::Heartbeat {
-            lock(&network)
+            network
+                .lock()
                 .heartbeat_addrs
                 .insert((local_id, to), addr.to_owned());
         }
         Box::pin(async move {
             let (request_delay, reply_delay, handler) = {
-                let mut state = lock(&network);
+                let mut state = network.lock();
                 *state.message_counts.entry(rpc).or_default() += 1;
                 (
                     state.random_delay(),
@@ -190,7 +188,7 @@ impl PeerNet for MemNet {
             }
             tokio::time::sleep(request_delay).await;
             let is_lost = {
-                let state = lock(&network);
+                let state = network.lock();
                 !state.can_dial(local_id, to) || state.dropped_rpc == Some(rpc)
             };
             if is_lost {
@@ -207,7 +205,7 @@ impl PeerNet for MemNet {
                 return Err(NetError::Timeout { to });
             };
             tokio::time::sleep(reply_delay).await;
-            if !lock(&network).is_link_up(to, local_id) {
+            if !network.lock().is_link_up(to, local_id) {
                 tokio::time::sleep(LOST_MESSAGE_TIMEOUT).await;
                 return Err(NetError::Timeout { to });
             }
@@ -231,7 +229,7 @@ impl PeerNet for MemNet {
         let network = self.network.clone();
         Box::pin(async move {
             let (handler, is_up, delay) = {
-                let mut state = lock(&network);
+                let mut state = network.lock();
                 (
                     state.handlers.get(&to).cloned(),
                     state.can_dial(local_id, to),
@@ -273,18 +271,18 @@ fn pipe(
     let (outbound, rx) = mpsc::channel(8);
     let network = network.clone();
     let incarnations = {
-        let state = lock(&network);
+        let state = network.lock();
         (state.incarnation(from), state.incarnation(to))
     };
     tokio::spawn(async move {
         while let Some(message) = inbound.recv().await {
-            let delay = lock(&network).random_delay();
+            let delay = network.lock().random_delay();
             tokio::time::sleep(delay).await;
-            if lock(&network).should_stall(rpc) {
+            if network.lock().should_stall(rpc) {
                 return std::future::pending().await;
             }
             {
-                let mut state = lock(&network);
+                let mut state = network.lock();
                 *state.message_counts.entry(rpc).or_default() += 1;
                 if let Some((kind, remaining)) = &mut state.break_stream_after
                     && *kind == rpc
@@ -338,7 +336,7 @@ pub(super) struct OrderCheckingSink {
 
 impl ApplySink for OrderCheckingSink {
     fn on_applied(&self, batch: AppliedBatch) {
-        let mut last = self.last.lock().unwrap();
+        let mut last = self.last.lock();
         assert!(
             batch.index > last.0 && batch.revision >= last.1,
             "{:?} after {last:?}",
@@ -351,7 +349,7 @@ impl ApplySink for OrderCheckingSink {
     }
 
     fn on_state_replaced(&self, revision: Revision, _compact: Revision) {
-        self.last.lock().unwrap().1 = revision;
+        self.last.lock().1 = revision;
     }
 }
 
@@ -492,7 +490,8 @@ impl SimCluster {
 
     pub(super) async fn try_start(&mut self, n: usize) -> Result<(), StartError> {
         let node = RaftNode::start(self.config(n)).await?;
-        lock(&self.network)
+        self.network
+            .lock()
             .handlers
             .insert(self.hosts[n].id, node.handler());
         self.hosts[n].node = Some(node);
@@ -523,7 +522,7 @@ impl SimCluster {
 
     fn disconnect(&mut self, n: usize) -> Option<Arc<RaftNode>> {
         let id = self.hosts[n].id;
-        let mut state = lock(&self.network);
+        let mut state = self.network.lock();
         state.handlers.remove(&id);
         *state.incarnations.entry(id).or_default() += 1;
         self.hosts[n].node.take()
@@ -554,7 +553,8 @@ impl SimCluster {
     /// Routes the messages for the departed member `from` to member `to`, as if `to` had taken over
     /// its address.
     pub(super) fn redirect_address(&self, from: usize, to: usize) {
-        lock(&self.network)
+        self.network
+            .lock()
             .handlers
             .insert(self.hosts[from].id, self.node(to).handler());
     }
@@ -615,20 +615,20 @@ impl SimCluster {
     pub(super) fn partition(&self, a: usize, b: usize) {
         let a = self.hosts[a].id;
         let b = self.hosts[b].id;
-        lock(&self.network).cut_links.extend([(a, b), (b, a)]);
+        self.network.lock().cut_links.extend([(a, b), (b, a)]);
     }
 
     /// Drops messages from `from` to `to`. The opposite direction still works.
     pub(super) fn partition_one_way(&self, from: usize, to: usize) {
         let from = self.hosts[from].id;
         let to = self.hosts[to].id;
-        lock(&self.network).cut_links.insert((from, to));
+        self.network.lock().cut_links.insert((from, to));
     }
 
     /// Drops the calls and streams that `from` begins. It still responds to those of `to`.
     pub(super) fn block_dialing(&self, from: usize, to: usize) {
         let link = (self.hosts[from].id, self.hosts[to].id);
-        lock(&self.network).blocked_dials.insert(link);
+        self.network.lock().blocked_dials.insert(link);
     }
 
     pub(super) fn isolate(&self, n: usize) {
@@ -638,14 +638,14 @@ impl SimCluster {
     }
 
     pub(super) fn heal(&self) {
-        let mut state = lock(&self.network);
+        let mut state = self.network.lock();
         state.cut_links.clear();
         state.blocked_dials.clear();
         state.max_delay_us = 2_000;
     }
 
     pub(super) fn set_max_delay(&self, max_delay_us: u64) {
-        lock(&self.network).max_delay_us = max_delay_us;
+        self.network.lock().max_delay_us = max_delay_us;
     }
 
     pub(super) fn node(&self, n: usize) -> Arc<RaftNode> {

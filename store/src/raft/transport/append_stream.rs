@@ -2,8 +2,8 @@
 //! which arrive in order.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -14,6 +14,7 @@ use kontiki_base::net::{NetError, PeerReceiver, PeerSender, PeerStream};
 use kontiki_proto::trace::{self, names};
 use openraft::base::BoxStream;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use super::network::{RpcResult, decode_error, rpc_error};
@@ -86,7 +87,7 @@ impl AppendWindow {
     }
 
     fn spans(&self) -> MutexGuard<'_, VecDeque<(u64, tracing::Span)>> {
-        self.spans.lock().unwrap_or_else(PoisonError::into_inner)
+        self.spans.lock()
     }
 
     /// Starts a span for each traced entry of a request.

@@ -8,12 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::ids::{LogIndex, MemberId};
+use parking_lot::Mutex;
 
 use crate::engine::space::SpaceLimits;
 use crate::raft::types::{LogId, SnapshotMeta};
@@ -118,10 +119,6 @@ pub(crate) struct SnapshotTransfers {
 /// A refused snapshot counts as needed for this long. The leader offers it more often.
 const REFUSAL_TTL: Duration = Duration::from_secs(5);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SnapshotTransfers {
     /// Returns the checkpoint kept for a member if it reaches `min_log_id`. An older one is
     /// discarded.
@@ -130,7 +127,7 @@ impl SnapshotTransfers {
         to: MemberId,
         min_log_id: Option<LogId>,
     ) -> Option<OutgoingSnapshot> {
-        let mut by_member = lock(&self.outgoing);
+        let mut by_member = self.outgoing.lock();
         match by_member.get(&to) {
             Some((snapshot, _)) if snapshot.meta.last_log_id >= min_log_id => {
                 Some(snapshot.clone())
@@ -146,12 +143,13 @@ impl SnapshotTransfers {
     /// Keeps a member's checkpoint until the transfer completes or has been idle for
     /// [`INTERRUPTED_TRANSFER_TTL`].
     pub(crate) fn insert_outgoing(&self, to: MemberId, snapshot: OutgoingSnapshot, now: MonoTime) {
-        lock(&self.outgoing).insert(to, (snapshot, now));
+        self.outgoing.lock().insert(to, (snapshot, now));
     }
 
     /// Returns the metadata of the oldest checkpoint that is kept for sending.
     pub(crate) fn oldest_outgoing_meta(&self) -> Option<SnapshotMeta> {
-        lock(&self.outgoing)
+        self.outgoing
+            .lock()
             .values()
             .map(|(snapshot, _)| &snapshot.meta)
             .min_by_key(|meta| meta.last_log_id)
@@ -161,7 +159,7 @@ impl SnapshotTransfers {
     /// Drops the checkpoints that end before the WAL's purged index. Their receivers could not
     /// catch up from the log, so they would be sent over and over.
     pub(crate) fn drop_older_than(&self, purged: LogIndex) {
-        lock(&self.outgoing).retain(|_, (snapshot, _)| {
+        self.outgoing.lock().retain(|_, (snapshot, _)| {
             snapshot
                 .meta
                 .last_log_id
@@ -171,7 +169,7 @@ impl SnapshotTransfers {
 
     /// Drops a member's checkpoint after the member has received it.
     pub(crate) fn finish_outgoing(&self, to: MemberId) {
-        lock(&self.outgoing).remove(&to);
+        self.outgoing.lock().remove(&to);
     }
 
     /// Starts an incoming transfer, or resumes the interrupted one. Fails if the remaining bytes do
@@ -184,7 +182,7 @@ impl SnapshotTransfers {
         transfer_id: u64,
         files: &[(String, u64)],
     ) -> Result<IncomingSnapshot, IncomingError> {
-        let previous = lock(&self.partial).take();
+        let previous = self.partial.lock().take();
         let partial = match previous {
             Some((partial, _)) if partial.transfer_id == transfer_id && partial.files == files => {
                 partial
@@ -203,7 +201,7 @@ impl SnapshotTransfers {
         };
         let remaining = partial.remaining_bytes();
         let fits = space_limits.has_space_for(remaining);
-        *lock(&self.refused) = (!fits).then(|| (remaining, env.now_mono()));
+        *self.refused.lock() = (!fits).then(|| (remaining, env.now_mono()));
         if !fits {
             return Err(IncomingError::NoSpace { remaining });
         }
@@ -217,20 +215,20 @@ impl SnapshotTransfers {
 
     /// Returns the size of the snapshot that this member needs but has no space for.
     pub(crate) fn refused_bytes(&self, now: MonoTime) -> Option<u64> {
-        let (bytes, refused_at) = (*lock(&self.refused))?;
+        let (bytes, refused_at) = (*self.refused.lock())?;
         (now.since(refused_at) < REFUSAL_TTL).then_some(bytes)
     }
 
     /// Drops the interrupted transfers that have expired. An active transfer does not expire,
     /// because its sending or receiving task also holds it.
     pub(crate) fn expire(&self, now: MonoTime) {
-        lock(&self.outgoing).retain(|_, (snapshot, last_used)| {
+        self.outgoing.lock().retain(|_, (snapshot, last_used)| {
             if Arc::strong_count(&snapshot.scratch) > 1 {
                 *last_used = now;
             }
             now.since(*last_used) < INTERRUPTED_TRANSFER_TTL
         });
-        let mut partial = lock(&self.partial);
+        let mut partial = self.partial.lock();
         if partial
             .as_ref()
             .is_some_and(|(_, last_used)| now.since(*last_used) >= INTERRUPTED_TRANSFER_TTL)
@@ -303,7 +301,7 @@ impl Drop for IncomingSnapshot {
         if let Some(partial) = self.partial.take()
             && self.space_limits.has_space_for(partial.remaining_bytes())
         {
-            *lock(&self.transfers.partial) = Some((partial, self.env.now_mono()));
+            *self.transfers.partial.lock() = Some((partial, self.env.now_mono()));
         }
     }
 }
@@ -413,7 +411,7 @@ mod tests {
                 space_limits,
             });
             assert_eq!(
-                (path.exists(), lock(&transfers.partial).is_some()),
+                (path.exists(), transfers.partial.lock().is_some()),
                 (is_kept, is_kept)
             );
         }

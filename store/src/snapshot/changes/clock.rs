@@ -1,11 +1,11 @@
 //! The time with which a member labels revisions: its own clock while most voters agree with it,
 //! and otherwise the clock of that majority.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::mutant;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::service::Service;
 
@@ -48,7 +48,7 @@ pub(super) struct Reading {
 impl ClusterClock {
     /// Returns the state and this member's own time, after checking whether its clock was set.
     fn read(&self, env: &dyn Env) -> (MutexGuard<'_, State>, i64) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let wall_ms = env.now_wall().0;
         let origin_ms = wall_ms - i64::try_from(env.now_mono().0.as_millis()).unwrap_or(0);
         if origin_ms.abs_diff(state.origin_ms) >= STEP_MS {

@@ -8,7 +8,7 @@
 //! behind, and stops when it sees segments of the leader, or of a member with a lower ID.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -18,6 +18,7 @@ use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{KvError, RangeReq};
 use kontiki_base::mutant;
 use kontiki_mvcc::{ReadError, View};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::clock::ClusterClock;
@@ -159,7 +160,7 @@ impl Shipper {
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 
     pub fn status(&self) -> ShipperStatus {

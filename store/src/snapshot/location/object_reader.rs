@@ -3,10 +3,10 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -38,7 +38,7 @@ impl ObjectReader {
     }
 
     fn block(&self, start: u64) -> io::Result<Bytes> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         let position = cache.iter().position(|(offset, _)| *offset == start);
         let block = match position.and_then(|position| cache.remove(position)) {
             Some((_, block)) => block,

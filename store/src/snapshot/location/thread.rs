@@ -89,10 +89,11 @@ impl<T: Send + 'static> Drop for DropOnThread<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::sync::{Arc, RwLock};
 
     use futures::FutureExt as _;
+    use parking_lot::RwLock;
 
     use super::*;
 
@@ -102,11 +103,11 @@ mod tests {
         static MOUNT: RwLock<()> = RwLock::new(());
         let calls = Arc::new(AtomicUsize::new(0));
         {
-            let _hung = MOUNT.write().unwrap();
+            let _hung = MOUNT.write();
             for _ in 0..10 {
                 let calls = calls.clone();
                 let call = TWO.run(move || {
-                    let _mount = MOUNT.read().unwrap();
+                    let _mount = MOUNT.read();
                     calls.fetch_add(1, Ordering::Relaxed);
                 });
                 assert!(call.now_or_never().is_none());

@@ -18,11 +18,12 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
 use kontiki_base::env::MonoTime;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use self::snapshots::{Newest, Snapshots};
@@ -104,7 +105,7 @@ impl Backups {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Never waits for the location or the store.

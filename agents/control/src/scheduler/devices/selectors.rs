@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::resource::v1::{Device, ResourceSlice};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::meta;
@@ -67,7 +68,7 @@ impl<T> Default for Memo<T> {
 
 impl<T> Memo<T> {
     fn get(&self, expression: &str, max_entries: usize, compute: impl FnOnce() -> T) -> Arc<T> {
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         if let Some(value) = cache.get(expression) {
             return value.clone();
         }

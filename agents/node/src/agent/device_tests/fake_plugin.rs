@@ -1,7 +1,7 @@
 //! A plugin that serves registration, the device plugin API and the DRA API on one socket.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::{StreamExt as _, stream};
@@ -9,6 +9,7 @@ use kontiki_proto::device::device_plugin_server::{DevicePlugin, DevicePluginServ
 use kontiki_proto::dra::dra_plugin_server::{DraPlugin, DraPluginServer};
 use kontiki_proto::plugin::registration_server::{Registration, RegistrationServer};
 use kontiki_proto::{device, dra, plugin};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::body::Body;
@@ -67,7 +68,7 @@ impl FakePlugin {
     }
 
     pub(super) fn take_calls(&self) -> Vec<String> {
-        std::mem::take(&mut self.calls.lock().unwrap())
+        std::mem::take(&mut self.calls.lock())
     }
 
     pub(super) async fn expect_call(&self, call: &str) {
@@ -75,7 +76,7 @@ impl FakePlugin {
     }
 
     fn reply<T>(&self, call: String, response: T) -> RpcResult<T> {
-        self.calls.lock().unwrap().push(call);
+        self.calls.lock().push(call);
         Ok(Response::new(response))
     }
 }

@@ -123,8 +123,10 @@ pub(crate) async fn run_unless_simulated<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::sync::{Arc, RwLock};
+
+    use parking_lot::RwLock;
 
     use super::*;
 
@@ -135,7 +137,7 @@ mod tests {
             .build()
             .unwrap();
         let mount = Arc::new(RwLock::new(()));
-        let hang = mount.write().unwrap();
+        let hang = mount.write();
         let started = Arc::new(AtomicUsize::new(0));
         runtime.block_on(async {
             for _ in 0..1_000 {

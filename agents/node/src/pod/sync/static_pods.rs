@@ -2,11 +2,12 @@
 //! pods are never run.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_model::meta;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::entry::PodEntry;
@@ -26,10 +27,7 @@ pub(crate) async fn read_manifests(
 ) -> std::io::Result<Vec<Pod>> {
     let source = Arc::clone(source);
     let read = blocking::run_unless_simulated(ctx.runtime.is_simulated(), move || {
-        source
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .read_pods()
+        source.lock().read_pods()
     });
     let (pods, errors) = read.await?;
     for error in errors {

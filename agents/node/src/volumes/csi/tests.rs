@@ -1,7 +1,7 @@
 //! Tests of the CSI calls that the node makes, against an in-memory driver.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
@@ -14,6 +14,7 @@ use kontiki_proto::plugin::registration_server::{Registration, RegistrationServe
 use kontiki_proto::plugin::{
     InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse,
 };
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
 
@@ -47,18 +48,18 @@ struct FakeDriver(
 
 impl FakeDriver {
     fn record_call(&self, call: impl Into<String>) {
-        self.0.lock().unwrap().push(call.into());
+        self.0.lock().push(call.into());
     }
 
     fn respond<T: Default>(&self, call: &str) -> RpcResult<T> {
-        match self.2.lock().unwrap().failure {
+        match self.2.lock().failure {
             Some((failing, code)) if failing == call => Err(Status::new(code, "injected")),
             _ => Ok(Response::new(T::default())),
         }
     }
 
     fn take_calls(&self) -> Vec<String> {
-        std::mem::take(&mut *self.0.lock().unwrap())
+        std::mem::take(&mut *self.0.lock())
     }
 }
 
@@ -74,7 +75,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Registration for FakeDriver {
     async fn get_info(&self, _: Request<InfoRequest>) -> RpcResult<PluginInfo> {
-        let name = self.2.lock().unwrap().name;
+        let name = self.2.lock().name;
         let supported_versions = vec!["1.0.0".into()];
         Ok(Response::new(PluginInfo {
             r#type: "CSIPlugin".into(),
@@ -129,7 +130,7 @@ impl Node for FakeDriver {
             "publish {} for {}",
             request.volume_id, request.volume_context["csi.storage.k8s.io/pod.name"]
         ));
-        *self.1.lock().unwrap() = Some(request);
+        *self.1.lock() = Some(request);
         self.respond("publish")
     }
 
@@ -176,10 +177,10 @@ impl Node for FakeDriver {
             capability(rpc::Type::StageUnstageVolume),
             capability(rpc::Type::GetVolumeStats),
         ];
-        if !self.2.lock().unwrap().lacks_expansion {
+        if !self.2.lock().lacks_expansion {
             capabilities.push(capability(rpc::Type::ExpandVolume));
         }
-        if !self.2.lock().unwrap().lacks_mount_group {
+        if !self.2.lock().lacks_mount_group {
             capabilities.push(capability(rpc::Type::VolumeMountGroup));
         }
         Ok(Response::new(wire::NodeGetCapabilitiesResponse {
@@ -191,7 +192,7 @@ impl Node for FakeDriver {
         &self,
         _: Request<wire::NodeGetInfoRequest>,
     ) -> RpcResult<wire::NodeGetInfoResponse> {
-        if let Some(info) = self.2.lock().unwrap().info.clone() {
+        if let Some(info) = self.2.lock().info.clone() {
             return Ok(Response::new(info));
         }
         let segments = [("example.com/rack".to_owned(), "r1".to_owned())].into();
@@ -472,7 +473,7 @@ async fn driver_receives_tokens_and_mount_group_as_it_requests() {
         .await
         .unwrap();
 
-        let request = driver.1.lock().unwrap().take().unwrap();
+        let request = driver.1.lock().take().unwrap();
         assert_eq!(
             (
                 request.secrets.contains_key(TOKENS),

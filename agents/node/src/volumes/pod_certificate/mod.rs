@@ -12,12 +12,13 @@ mod key;
 mod request;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use k8s_openapi::api::core::v1::{Pod, PodCertificateProjection};
 use kontiki_base::mutant;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::request::{Answer, Credential, Deadlines, PendingRequest};
 use crate::api::object_cache::ObjectCache;
@@ -51,9 +52,7 @@ struct PodState {
 
 impl PodCertificates {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, PodState>> {
-        self.by_pod_uid
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.by_pod_uid.lock()
     }
 
     /// Returns the newest credential of a source, after requesting one if that is due. `mounted` is

@@ -5,8 +5,8 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
@@ -14,6 +14,7 @@ use fuser::{
     INodeNo, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
+use parking_lot::MutexGuard;
 
 use super::Shared;
 use super::inodes::{DirEntries, FileData, Inode, InodeKind, InodeTable};
@@ -31,7 +32,7 @@ pub(super) struct FuseHandler {
 
 impl FuseHandler {
     fn inodes(&self) -> MutexGuard<'_, InodeTable> {
-        self.shared.inodes.lock().expect("the lock is not poisoned")
+        self.shared.inodes.lock()
     }
 
     fn attr(inodes: &InodeTable, ino: u64) -> Result<FileAttr, Errno> {

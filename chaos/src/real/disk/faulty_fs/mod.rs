@@ -13,12 +13,13 @@ mod fuse;
 mod inodes;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use fuser::{BackgroundSession, MountOption, SessionACL};
 use inodes::InodeTable;
+use parking_lot::{Condvar, Mutex};
 
 use crate::plan::PlanRng;
 use crate::plan::fault::Unsynced;
@@ -131,7 +132,7 @@ impl FaultyFs {
 
     /// Enables or disables faults.
     pub(crate) fn update_faults(&self, update: impl FnOnce(&mut DiskFaults)) {
-        update(&mut self.shared.faults.lock().expect("the lock is not poisoned"));
+        update(&mut self.shared.faults.lock());
         self.shared.faults_changed.notify_all();
     }
 
@@ -144,11 +145,7 @@ impl FaultyFs {
     ///
     /// Returns the number of bytes lost and the number of unsynced bytes that survived.
     pub(crate) fn lose_power(&self, unsynced: Unsynced, rng: &mut PlanRng) -> (u64, u64) {
-        self.shared
-            .inodes
-            .lock()
-            .expect("the lock is not poisoned")
-            .lose_power(unsynced, rng)
+        self.shared.inodes.lock().lose_power(unsynced, rng)
     }
 
     /// Unmounts the file system and discards its content.
@@ -157,12 +154,7 @@ impl FaultyFs {
     /// Fails if the file system is still in use.
     pub(crate) fn unmount(&self) -> std::io::Result<()> {
         self.update_faults(|s| *s = DiskFaults::default());
-        match self
-            .session
-            .lock()
-            .expect("the lock is not poisoned")
-            .take()
-        {
+        match self.session.lock().take() {
             Some(session) => session.umount_and_join(),
             None => Ok(()),
         }
@@ -171,10 +163,10 @@ impl FaultyFs {
 
 impl Shared {
     fn wait_while_stalled(&self) {
-        let faults = self.faults.lock().expect("the lock is not poisoned");
+        let mut faults = self.faults.lock();
         if faults.stall {
             self.counters.stalled.fetch_add(1, Ordering::Relaxed);
-            drop(self.faults_changed.wait_while(faults, |s| s.stall));
+            self.faults_changed.wait_while(&mut faults, |s| s.stall);
         }
     }
 
@@ -185,7 +177,7 @@ impl Shared {
     }
 
     fn active_faults(&self) -> DiskFaults {
-        *self.faults.lock().expect("the lock is not poisoned")
+        *self.faults.lock()
     }
 }
 

@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kontiki_control::feed::Replica;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The name prefix of the single-pod Deployments whose latencies are measured.
@@ -63,29 +63,22 @@ pub(super) struct Tracker {
 impl Tracker {
     /// Returns the feed's topics that are the same for all nodes, as one node has received them.
     pub(super) fn shared_topics(&self) -> MutexGuard<'_, Replica> {
-        let topics = self.shared_topics.lock();
-        topics.unwrap_or_else(PoisonError::into_inner)
+        self.shared_topics.lock()
     }
 
     pub(super) fn record_disconnect(&self, error: &anyhow::Error) {
         self.disconnects.add(1);
         let status = error.downcast_ref::<tonic::Status>();
         let text = status.map_or_else(|| format!("{error:#}"), |status| status.message().into());
-        *self
-            .last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(text);
+        *self.last_error.lock() = Some(text);
     }
 
     pub(super) fn last_error(&self) -> Option<String> {
-        self.last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.last_error.lock().clone()
     }
 
     fn probes(&self) -> MutexGuard<'_, HashMap<String, Probe>> {
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.probes.lock()
     }
 
     pub(super) fn probe(&self, app: &str) -> Probe {

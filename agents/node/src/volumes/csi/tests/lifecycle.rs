@@ -106,11 +106,11 @@ impl Fixture {
     }
 
     fn fail(&self, failure: Option<(&'static str, Code)>) {
-        self.driver.2.lock().unwrap().failure = failure;
+        self.driver.2.lock().failure = failure;
     }
 
     fn calls(&self, prefix: &str) -> usize {
-        let calls = self.driver.0.lock().unwrap();
+        let calls = self.driver.0.lock();
         calls.iter().filter(|call| call.starts_with(prefix)).count()
     }
 
@@ -282,7 +282,7 @@ async fn volume_of_an_earlier_version_is_unstaged() {
 #[tokio::test]
 async fn driver_registers_again_with_another_node_id() {
     let f = Fixture::new().await;
-    f.driver.2.lock().unwrap().info = Some(wire::NodeGetInfoResponse {
+    f.driver.2.lock().info = Some(wire::NodeGetInfoResponse {
         node_id: "new".into(),
         max_volumes_per_node: i64::MAX,
         accessible_topology: None,
@@ -394,7 +394,7 @@ async fn read_write_once_pod_counts_the_mounts_of_an_earlier_version() {
 #[tokio::test]
 async fn fs_group_applies_if_any_access_mode_is_read_write_once() {
     let f = Fixture::new().await;
-    f.driver.2.lock().unwrap().lacks_mount_group = true;
+    f.driver.2.lock().lacks_mount_group = true;
     f.edit(PV, |pv| {
         pv["spec"]["accessModes"] = json!(["ReadWriteOnce", "ReadOnlyMany"]);
         pv["spec"]["csi"]["fsType"] = json!("ext4");

@@ -7,12 +7,12 @@ use crate::volumes::csi::expand;
 #[tokio::test]
 async fn mounted_volume_grows_once_its_driver_supports_expansion() {
     let f = Fixture::new().await;
-    f.driver.2.lock().unwrap().lacks_expansion = true;
+    f.driver.2.lock().lacks_expansion = true;
     f.expand_in_controller("2");
     let pending = f.get(PVC);
     f.prepare(&pod("p")).await.unwrap();
     assert_eq!((f.calls("expand"), f.get(PVC)), (0, pending));
-    f.driver.2.lock().unwrap().lacks_expansion = false;
+    f.driver.2.lock().lacks_expansion = false;
     f.run_until("expanded", || f.calls("expand to 2") == 1)
         .await;
 }

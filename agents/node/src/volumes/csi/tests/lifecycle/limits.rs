@@ -10,7 +10,7 @@ impl Fixture {
         self.edit("csidrivers//disks.example.com", |driver| {
             driver["spec"]["nodeAllocatableUpdatePeriodSeconds"] = json!(period);
         });
-        self.driver.2.lock().unwrap().info = Some(wire::NodeGetInfoResponse {
+        self.driver.2.lock().info = Some(wire::NodeGetInfoResponse {
             node_id: "node-7".into(),
             max_volumes_per_node: 1,
             accessible_topology: None,

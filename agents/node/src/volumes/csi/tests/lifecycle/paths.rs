@@ -17,7 +17,7 @@ fn block_pod(uid: &str) -> Pod {
 async fn publish_block(f: &Fixture, uid: &str) -> [PathBuf; 2] {
     f.edit(PV, |pv| pv["spec"]["volumeMode"] = json!("Block"));
     f.prepare(&block_pod(uid)).await.unwrap();
-    let request = f.driver.1.lock().unwrap().take().unwrap();
+    let request = f.driver.1.lock().take().unwrap();
     [request.staging_target_path, request.target_path].map(PathBuf::from)
 }
 

@@ -7,7 +7,7 @@ impl Fixture {
     /// is registered.
     async fn start_driver(&self, socket: &str, name: &'static str) -> PathBuf {
         let driver = FakeDriver::default();
-        driver.2.lock().unwrap().name = Some(name);
+        driver.2.lock().name = Some(name);
         let dir = self.root_dir.join("plugins_registry");
         std::fs::create_dir_all(&dir).unwrap();
         serve(&dir.join(".new"), &driver);
