@@ -1,144 +1,52 @@
 //! Enforces the repository's structural rules: allowed dependencies between crates, file
 //! conventions, and no I/O in the pure crates.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-/// The workspace crates that each crate may depend on, as (name, directory, dependencies). In
-/// addition, every crate may depend on [`SHARED_CRATE`].
-const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
-    ("kontiki-machinery", "proto/machinery", &[]),
-    ("kontiki-base", "proto/base", &[]),
-    ("kontiki-experiment", "proto/experiment", &[]),
-    ("kontiki-mvcc", "store/mvcc", &["kontiki-base"]),
-    ("kontiki-registry", "apiserver/registry", &["kontiki-base"]),
-    (
-        "kontiki-typed",
-        "apiserver/typed",
-        &["kontiki-base", "kontiki-registry"],
-    ),
-    ("kontiki-control", "agents/control", &["kontiki-base"]),
-    ("kontiki-proto", "proto", &["kontiki-base"]),
-    ("kontiki-sdk", "proto/clients/rust", &[]),
-    (
-        "kontiki-store",
-        "store",
-        &["kontiki-base", "kontiki-mvcc", "kontiki-proto"],
-    ),
-    (
-        "kontiki-apiserver",
-        "apiserver",
-        &[
-            "kontiki-base",
-            "kontiki-experiment",
-            "kontiki-registry",
-            "kontiki-typed",
-            "kontiki-proto",
-        ],
-    ),
-    (
-        "kontiki-client",
-        "agents/client",
-        &["kontiki-base", "kontiki-control", "kontiki-proto"],
-    ),
-    (
-        "kontiki-agents",
-        "agents",
-        &[
-            "kontiki-base",
-            "kontiki-client",
-            "kontiki-control",
-            "kontiki-experiment",
-            "kontiki-proto",
-        ],
-    ),
-    (
-        "kontiki-node",
-        "agents/node",
-        &[
-            "kontiki-base",
-            "kontiki-client",
-            "kontiki-control",
-            "kontiki-experiment",
-            "kontiki-proto",
-        ],
-    ),
-    // The simulator runs all components, but the checkers use none of them. No part of the harness
-    // may depend on the MVCC state machine.
-    (
-        "kontiki-chaos",
-        "chaos",
-        &[
-            "kontiki-base",
-            "kontiki-proto",
-            "kontiki-store",
-            "kontiki-control",
-            "kontiki-client",
-            "kontiki-agents",
-            "kontiki-node",
-            "kontiki-apiserver",
-            "kontiki-cluster",
-            "kontiki-experiment",
-            "kontiki-local",
-        ],
-    ),
-    (
-        "kontiki-cluster",
-        "agents/cluster",
-        &[
-            "kontiki-base",
-            "kontiki-proto",
-            "kontiki-store",
-            "kontiki-registry",
-            "kontiki-apiserver",
-            "kontiki-control",
-            "kontiki-agents",
-            "kontiki-client",
-            "kontiki-node",
-        ],
-    ),
-    (
-        "kontiki-local",
-        "src/local",
-        &[
-            "kontiki-proto",
-            "kontiki-control",
-            "kontiki-node",
-            "kontiki-cluster",
-        ],
-    ),
-    (
-        "kontiki-bench",
-        "tests/bench",
-        &[
-            "kontiki-base",
-            "kontiki-proto",
-            "kontiki-store",
-            "kontiki-registry",
-            "kontiki-control",
-            "kontiki-client",
-            "kontiki-cluster",
-            "kontiki-local",
-        ],
-    ),
-    ("kontiki-skip", "tests/skip", &[]),
-    (
-        "kontiki-tests",
-        "tests",
-        &[
-            "kontiki-base",
-            "kontiki-proto",
-            "kontiki-sdk",
-            "kontiki-skip",
-        ],
-    ),
+/// The directory of each crate, and the workspace crates that it may depend on, without the prefix
+/// `kontiki-`. Imports point up in this table.
+#[rustfmt::skip]
+const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
+    ("tests/features", ""),
+    ("proto/clients/rust", ""),
+    ("proto/machinery", ""),
+    ("proto/base", "machinery"),
+    ("proto/experiment", "machinery"),
+    ("proto", "machinery base"),
+    ("store/mvcc", "machinery base"),
+    ("store", "machinery base proto mvcc"),
+    ("apiserver/registry", "machinery base"),
+    ("apiserver/typed", "machinery base registry"),
+    ("apiserver", "machinery base proto experiment registry typed"),
+    ("agents/model", "machinery base"),
+    ("agents/client", "machinery base proto model"),
+    ("agents/node", "machinery base proto experiment model client"),
+    ("agents/control", "machinery base model"),
+    ("agents", "machinery base proto experiment control client"),
+    ("agents/cluster", "machinery base proto store registry apiserver control client node agents"),
+    ("src/server", "machinery base proto store registry apiserver control client node agents \
+        cluster"),
+    ("src/tools", "machinery base proto store registry apiserver control client cluster server"),
+    ("src/local", "machinery base proto control client node cluster"),
+    // The checkers must share no code with the state machine, so `mvcc` is missing here.
+    ("chaos", "machinery base proto experiment store apiserver control client node agents cluster \
+        server local"),
+    ("tests/bench", "machinery base proto store registry control client cluster local"),
+    ("tests/skip", ""),
+    ("tests/verify", "skip"),
+    ("tests", "machinery base proto sdk skip local"),
 ];
 
-/// The crate below all others.
-const SHARED_CRATE: &str = "kontiki-machinery";
-
-/// The crate that is packaged on its own, so it may not even depend on [`SHARED_CRATE`].
-const STANDALONE_CRATE: &str = "kontiki-sdk";
+/// Other projects depend on these crates, so only their tests may use `kontiki-features`.
+const PUBLISHED_CRATES: &[&str] = &[
+    "proto",
+    "proto/base",
+    "proto/machinery",
+    "proto/clients/rust",
+];
 
 /// The crates that do no I/O, followed by the dependencies and source patterns that they must not
 /// use.
@@ -148,6 +56,7 @@ const PURE_CRATES: &[&str] = &[
     "store/mvcc",
     "apiserver/registry",
     "apiserver/typed",
+    "agents/model",
     "agents/control",
     "proto/experiment",
 ];
@@ -232,13 +141,16 @@ fn assert_no_violations(description: &str, violations: &[String]) {
 #[test]
 fn crates_import_only_what_the_table_allows() {
     let mut violations = Vec::new();
-    for (name, dir, allowed) in ALLOWED_DEPENDENCIES {
+    for (dir, allowed) in ALLOWED_DEPENDENCIES {
         let manifest = fs::read_to_string(repo_root().join(dir).join("Cargo.toml")).unwrap();
         for import in section_keys(&manifest, "dependencies") {
-            let is_shared = import == SHARED_CRATE && *name != STANDALONE_CRATE;
-            let is_allowed = is_shared || allowed.contains(&import.as_str());
-            if import.starts_with("kontiki") && !is_allowed {
-                violations.push(format!("{name} imports {import}"));
+            let is_allowed = match import.strip_prefix("kontiki-") {
+                None => true,
+                Some("features") => !PUBLISHED_CRATES.contains(dir),
+                Some(name) => allowed.split(' ').any(|allowed| allowed == name),
+            };
+            if !is_allowed {
+                violations.push(format!("{dir} imports {import}"));
             }
         }
     }
@@ -248,13 +160,43 @@ fn crates_import_only_what_the_table_allows() {
     );
 }
 
+/// Returns every package that cargo builds for `selection`, with its features.
+fn resolved_features(selection: &[&str]) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .current_dir(repo_root())
+        .args(["tree", "--frozen", "--prefix=none", "--format={p} [{f}]"])
+        .args(selection)
+        .output()
+        .expect("cargo should start");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
+}
+
+#[test]
+fn building_one_crate_reuses_the_dependencies_of_the_workspace() {
+    let workspace = resolved_features(&["--workspace"]);
+    let mut violations = Vec::new();
+    for (dir, _) in ALLOWED_DEPENDENCIES {
+        let alone = resolved_features(&["--manifest-path", &format!("{dir}/Cargo.toml")]);
+        let differing = alone.difference(&workspace);
+        violations.extend(differing.map(|package| format!("{dir}: {package}")));
+    }
+    assert_no_violations(
+        "features that differ from the workspace's; run `cargo hakari generate`",
+        &violations,
+    );
+}
+
 #[test]
 fn every_crate_inherits_workspace_lints() {
     let mut violations = Vec::new();
-    for (name, dir, _) in ALLOWED_DEPENDENCIES {
+    for (dir, _) in ALLOWED_DEPENDENCIES {
         let manifest = fs::read_to_string(repo_root().join(dir).join("Cargo.toml")).unwrap();
         if !manifest.contains("[lints]\nworkspace = true") {
-            violations.push((*name).to_owned());
+            violations.push((*dir).to_owned());
         }
     }
     assert_no_violations("crates without the workspace's lints", &violations);

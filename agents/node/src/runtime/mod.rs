@@ -11,7 +11,6 @@ pub mod cri;
 pub mod hollow;
 mod metered;
 pub mod observed;
-#[cfg(any(test, feature = "suite"))]
 pub mod suite;
 
 use std::collections::BTreeSet;
