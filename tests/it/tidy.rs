@@ -18,6 +18,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("proto", "machinery base"),
     ("store/mvcc", "machinery base"),
     ("store", "machinery base proto mvcc"),
+    ("apiserver/schemagen", ""),
     ("apiserver/registry", "machinery base"),
     ("apiserver/typed", "machinery base registry"),
     ("apiserver", "machinery base proto experiment registry typed"),
