@@ -798,4 +798,25 @@ mod tests {
             "{request}"
         );
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn sleep_hook_lasts_its_seconds_but_not_past_the_grace_period() {
+        let (runtime, env) = runtime_and_env();
+        for (seconds, expected) in [(0, 0), (5, 5), (600, 30)] {
+            let hook = serde_json::json!({"sleep": {"seconds": seconds}});
+            let hook = serde_json::from_value(hook).unwrap();
+            let start = tokio::time::Instant::now();
+            run_hook(
+                &runtime,
+                &env,
+                &Container::default(),
+                &hook,
+                &localhost_target(),
+                Duration::from_secs(30),
+            )
+            .await
+            .unwrap();
+            assert_eq!(start.elapsed().as_secs(), expected);
+        }
+    }
 }

@@ -598,3 +598,21 @@ async fn webhook_behind_a_service_is_called_for_connect_and_scale() {
         (&json!(3), &json!(1))
     );
 }
+
+#[tokio::test]
+async fn webhook_that_matches_everything_does_not_see_reviews() {
+    let server = Server::start().await;
+    let backend = MockServer::start_webhook(|_| json!({"allowed": false})).await;
+    let rule = json!({
+        "operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*/*"],
+    });
+    let match_all = json!({"rules": [rule], "matchConditions": []});
+    let webhook = webhook_spec("v.test.io", backend.client_config("/"), &match_all);
+    server.register_webhooks(VALIDATING, "v", &[webhook]).await;
+    let namespace = json!({"metadata": {"name": "a"}});
+    assert_eq!(server.post("/api/v1/namespaces", &namespace).await.0, 403);
+    let review = json!({"spec": {"token": BOB_TOKEN}});
+    server
+        .must_create("/apis/authentication.k8s.io/v1/tokenreviews", review)
+        .await;
+}

@@ -31,6 +31,7 @@ mod encodings;
 mod encryption;
 mod field_managers;
 mod flow_control;
+mod generated_names;
 mod grpc;
 mod grpc_aggregated;
 mod grpc_audit;

@@ -563,3 +563,20 @@ async fn wait_for_object(
         server.get(path).await
     );
 }
+
+#[tokio::test]
+async fn node_bound_token_is_valid_only_while_its_node_exists() {
+    let (server, _) = start().await;
+    let node = server
+        .must_create("/api/v1/nodes", json!({"metadata": {"name": "n2"}}))
+        .await;
+    let reference = json!({"apiVersion": "v1", "kind": "Node", "name": "n2"});
+    let token = request_token(&server, json!({"boundObjectRef": reference})).await;
+    let user = whoami(&server, &token).await.unwrap();
+    assert_eq!(
+        user["extra"]["authentication.kubernetes.io/node-uid"][0],
+        node["metadata"]["uid"]
+    );
+    assert_eq!(server.delete("/api/v1/nodes/n2", &json!({})).await.0, 200);
+    wait_until_rejected(&server, &token).await;
+}

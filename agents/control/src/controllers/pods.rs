@@ -153,3 +153,37 @@ pub(crate) fn status_patch(pod: &Pod, status: Value) -> Action {
         preconditions: Vec::new(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: WallMs = WallMs(1_700_000_000_000);
+
+    fn pod_of_age(uid: &str, seconds: i64, cost: &str) -> Pod {
+        let metadata = json!({
+            "uid": uid,
+            "creationTimestamp": meta::rfc3339(WallMs(NOW.0 - seconds * 1_000)),
+            "annotations": { DELETION_COST_ANNOTATION: cost },
+        });
+        serde_json::from_value(json!({ "metadata": metadata })).unwrap()
+    }
+
+    fn is_deleted_before(a: &Pod, b: &Pod) -> bool {
+        deletion_order(a, b, &BTreeMap::new(), NOW).is_lt()
+    }
+
+    #[test]
+    fn deletion_cost_outranks_age() {
+        let young = pod_of_age("a", 10, "0");
+        assert!(is_deleted_before(&young, &pod_of_age("b", 10_000, "0")));
+        assert!(is_deleted_before(&pod_of_age("b", 10_000, "-1"), &young));
+    }
+
+    #[test]
+    fn pods_of_similar_age_are_deleted_in_the_order_of_their_uids() {
+        let oldest = pod_of_age("a", 800, "0");
+        assert!(is_deleted_before(&oldest, &pod_of_age("b", 700, "0")));
+        assert!(is_deleted_before(&pod_of_age("b", 300, "0"), &oldest));
+    }
+}

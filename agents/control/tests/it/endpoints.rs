@@ -257,3 +257,16 @@ fn orphaned_slice_is_replaced_when_its_service_returns() {
     assert_eq!(addresses(&c), [ip(1)]);
     assert_eq!(slices(&c)[0]["metadata"]["ownerReferences"][0]["name"], "s");
 }
+
+#[test]
+fn prefer_same_node_gives_hints_for_the_node_and_its_zone() {
+    let mut service = service();
+    service["spec"]["trafficDistribution"] = json!("PreferSameNode");
+    let metadata = json!({ "name": "n0", "labels": { "topology.kubernetes.io/zone": "z" } });
+    let node = object("Node", json!({ "metadata": metadata }));
+    let c = cluster([node, service, pod(1, 80, "True")]);
+    assert_eq!(
+        slices(&c)[0]["endpoints"][0]["hints"],
+        json!({ "forNodes": [{ "name": "n0" }], "forZones": [{ "name": "z" }] })
+    );
+}

@@ -562,3 +562,19 @@ fn hpa_without_a_recommendation_reports_only_that_it_read_the_scale() {
     let status = hpa::compute_status(&autoscaler, &Default::default(), &decision, None, NOW);
     assert_eq!(json!(status.conditions)[0]["reason"], "SucceededGetScale");
 }
+
+#[test]
+fn status_and_conditions_report_the_observed_generation() {
+    let mut autoscaler = HorizontalPodAutoscaler::default();
+    autoscaler.metadata.generation = Some(7);
+    let decision = hpa::decide(
+        &hpa_spec(json!({})),
+        1,
+        vec![recommendation(1)],
+        &mut History::default(),
+        0,
+    );
+    let status = hpa::compute_status(&autoscaler, &Default::default(), &decision, None, NOW);
+    assert_eq!(status.observed_generation, Some(7));
+    assert_eq!(status.conditions.unwrap()[0].observed_generation, Some(7));
+}

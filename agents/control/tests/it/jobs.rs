@@ -645,3 +645,19 @@ fn failed_pods_keep_their_finalizers_during_the_backoff_of_their_indexes() {
     assert!(plan.actions.iter().all(|a| a.kind() != Some(Kind::Pod)));
     assert!(plan.requeue_delay.is_some());
 }
+
+#[test]
+fn replacement_policy_decides_whether_a_terminating_pod_is_replaced() {
+    for (policy, replacements) in [("TerminatingOrFailed", 1), ("Failed", 0)] {
+        let mut c = Cluster::new(1);
+        c.apply(job(json!({ "podReplacementPolicy": policy })));
+        let first = start_pods(&mut c);
+        c.delete(Kind::Pod, &ObjectKey::new("d", &first), None, None);
+        run_controllers(&mut c);
+        // Past the backoff.
+        c.now.0 += 20_000;
+        run_controllers(&mut c);
+        assert_eq!(status_count(&c, "terminating"), 1, "{policy}");
+        assert_eq!(active_pods(&c).len(), replacements, "{policy}");
+    }
+}

@@ -35,6 +35,7 @@ mod resync;
 mod scheduling;
 mod scheduling_queue;
 mod scheduling_remedies;
+mod scheduling_spread;
 mod scheduling_volumes;
 mod statefulsets;
 mod storage_protection;

@@ -459,4 +459,14 @@ mod tests {
             (2, 0, 5 << 20)
         );
     }
+
+    #[test]
+    fn empty_pod_level_resources_leave_the_qos_class_to_the_containers() {
+        let text = r#"{"spec":{"resources":{},
+            "containers":[{"name":"a","resources":{"requests":{"cpu":"1"}}}]}}"#;
+        assert_eq!(
+            QosClass::of(&serde_json::from_str(text).unwrap()),
+            QosClass::Burstable
+        );
+    }
 }

@@ -21,6 +21,14 @@ const EVIDENCE: &str = include_str!("../feature_gates.txt");
 /// `kube_features.go`.
 const DEFAULT_ON_GATES: usize = 192;
 
+/// The gates that only relax validation, so that an accepted sample proves them.
+const VALIDATION_ONLY_GATES: &[&str] = &[
+    "AnyVolumeDataSource",
+    "RelaxedDNSSearchValidation",
+    "RelaxedEnvironmentVariableValidation",
+    "RelaxedServiceNameValidation",
+];
+
 /// One gate of the evidence file.
 struct Gate {
     name: &'static str,
@@ -173,7 +181,7 @@ fn page_lists_every_gate_once_with_its_status() {
 #[test]
 fn status_of_every_gate_has_matching_evidence() {
     let required = BTreeMap::from([
-        ("built", "source"),
+        ("built", "test"),
         ("warned", "warns"),
         ("refused", "refuses"),
         ("dropped", "drops"),
@@ -191,6 +199,9 @@ fn status_of_every_gate_has_matching_evidence() {
             gate.name
         );
         match required.get(gate.status) {
+            _ if VALIDATION_ONLY_GATES.contains(&gate.name) => {
+                assert_eq!(keywords, ["accepts"], "{}", gate.name)
+            }
             Some(keyword) => assert!(
                 keywords.contains(keyword),
                 "{} is {} and needs a `{keyword}` line",
@@ -224,15 +235,25 @@ fn limits_page_names_exactly_the_default_gates_that_are_not_built() {
     }
 }
 
+/// Returns whether `source` has a test of this name that is not ignored.
+fn has_enabled_test(source: &str, name: &str) -> bool {
+    let Some((before, _)) = source.split_once(&format!("fn {name}(")) else {
+        return false;
+    };
+    let attributes = before.rsplit("\n\n").next().unwrap_or_default();
+    let is_test = attributes.contains("#[test]") || attributes.contains("#[tokio::test");
+    is_test && !attributes.contains("#[ignore")
+}
+
 #[test]
-fn built_gates_name_their_source() {
+fn built_gates_have_a_test_that_runs() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut failures = Vec::new();
-    for (gate, line) in evidence_of_type("source") {
-        let (file, text) = line.split_once(' ').unwrap();
+    for (gate, line) in evidence_of_type("test") {
+        let (file, name) = line.split_once(' ').unwrap();
         match std::fs::read_to_string(root.join(file)) {
-            Ok(source) if source.contains(text) => {}
-            Ok(_) => failures.push(format!("{gate}: {file} does not contain {text:?}")),
+            Ok(source) if has_enabled_test(&source, name) => {}
+            Ok(_) => failures.push(format!("{gate}: {file} has no enabled test {name}")),
             Err(error) => failures.push(format!("{gate}: cannot read {file}: {error}")),
         }
     }

@@ -323,3 +323,32 @@ fn ephemeral_volume_needs_a_valid_pvc_name() {
         assert_eq!(create(&pods, pod).is_ok(), is_accepted);
     }
 }
+
+#[test]
+fn match_label_keys_are_merged_into_the_spread_selector() {
+    let constraint = json!({
+        "maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule",
+        "labelSelector": {}, "matchLabelKeys": ["revision"],
+    });
+    let pod = json!({
+        "metadata": {"labels": {"revision": "2"}},
+        "spec": {
+            "containers": [{"name": "c", "image": "i"}],
+            "topologySpreadConstraints": [constraint],
+        },
+    });
+    assert_eq!(
+        created("v1", "Pod", pod)["spec"]["topologySpreadConstraints"][0]["labelSelector"],
+        json!({"matchExpressions": [{"key": "revision", "operator": "In", "values": ["2"]}]})
+    );
+}
+
+#[test]
+fn pvc_request_can_be_lowered_after_a_failed_expansion() {
+    let spec =
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "9Gi"}}});
+    let mut stored = created("v1", "PersistentVolumeClaim", json!({"spec": spec}));
+    stored["status"] = json!({"phase": "Bound", "capacity": {"storage": "1Gi"}});
+    let lowered = updated(&stored, r#"/spec/resources/requests/storage="2Gi""#);
+    assert_eq!(lowered["spec"]["resources"]["requests"]["storage"], "2Gi");
+}

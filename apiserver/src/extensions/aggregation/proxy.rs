@@ -217,4 +217,17 @@ mod tests {
             values_of("impersonate-user").is_empty() && values_of("x-remote-extra-a").is_empty()
         );
     }
+
+    #[test]
+    fn uid_header_is_that_of_the_authenticated_user() {
+        let mut headers = HeaderMap::new();
+        headers.insert("x-remote-uid", HeaderValue::from_static("root"));
+        let user = User {
+            name: "bob".into(),
+            uid: "42".into(),
+            ..User::default()
+        };
+        set_identity_headers(&user, &mut headers);
+        assert_eq!(Vec::from_iter(headers.get_all("x-remote-uid")), ["42"]);
+    }
 }

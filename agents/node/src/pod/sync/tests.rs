@@ -1147,3 +1147,18 @@ async fn node_shutdown_terminates_regular_pods_before_critical_ones() {
         .unwrap();
     assert!(conditions.iter().any(|c| c["type"] == "DisruptionTarget"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exec_probe_fails_at_its_timeout() {
+    let fixture = Fixture::new().await;
+    let mut spec = single_container_spec("x:1");
+    spec["containers"][0]["readinessProbe"] =
+        json!({"exec": {"command": ["sleep", "600"]}, "periodSeconds": 1, "timeoutSeconds": 1});
+    fixture.add_pod("web", spec, json!({}));
+    let is_timeout = |event: &String| event.contains("command timed out after 1s");
+    fixture
+        .wait_until("the probe times out", |s| {
+            s.state().events.iter().any(is_timeout)
+        })
+        .await;
+}
