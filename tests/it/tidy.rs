@@ -37,8 +37,9 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         server local"),
     ("tests/bench", "machinery base proto store registry control client cluster local"),
     ("tests/skip", ""),
+    ("tests/wait", ""),
     ("tests/verify", "skip"),
-    ("tests", "machinery base proto sdk skip local"),
+    ("tests", "machinery base proto sdk skip wait local"),
 ];
 
 /// Other projects depend on these crates, so only their tests may use `kontiki-features`.
