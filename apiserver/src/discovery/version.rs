@@ -1,5 +1,6 @@
 //! The Kubernetes version that the server reports.
 
+use kontiki_base::build_info::BuildInfo;
 use serde_json::{Value, json};
 
 /// The Kubernetes version that clients and dashboards compare, with Kontiki's version as build
@@ -15,6 +16,7 @@ pub(crate) const PLATFORM: &str = if cfg!(target_arch = "x86_64") {
 
 /// Returns the body of `/version`.
 pub(crate) fn version_info() -> Value {
+    let build = BuildInfo::current();
     json!({
         "major": "1",
         "minor": "37",
@@ -23,11 +25,12 @@ pub(crate) fn version_info() -> Value {
         "minCompatibilityMajor": "1",
         "minCompatibilityMinor": "36",
         "gitVersion": GIT_VERSION,
-        "gitCommit": "",
-        "gitTreeState": "clean",
+        "gitCommit": build.commit,
+        "gitTreeState": "",
         "buildDate": "1970-01-01T00:00:00Z",
         "goVersion": "none",
-        "compiler": "rustc",
+        // The profile has no field of its own, because strict clients reject unknown fields.
+        "compiler": format!("rustc ({})", build.profile),
         "platform": PLATFORM,
     })
 }
