@@ -37,19 +37,26 @@ impl Default for SystemEnv {
     }
 }
 
-/// Completes on SIGTERM or Ctrl-C.
+/// Completes on SIGTERM or Ctrl-C. It sees only the signals that arrive after its first poll.
 pub async fn terminated() {
-    let (Ok(mut terminate), Ok(mut interrupt)) = (
-        signal(SignalKind::terminate()),
-        signal(SignalKind::interrupt()),
-    ) else {
-        // Without signal handlers the process stops only when it is killed, which it must tolerate
-        // anyway.
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+    watch_termination().await;
+}
+
+/// Installs the handlers of SIGTERM and Ctrl-C now, and returns a future that completes when either
+/// has arrived since. Must be called in a Tokio runtime.
+pub fn watch_termination() -> impl Future<Output = ()> + Send {
+    let terminate = signal(SignalKind::terminate());
+    let interrupt = signal(SignalKind::interrupt());
+    async move {
+        let (Ok(mut terminate), Ok(mut interrupt)) = (terminate, interrupt) else {
+            // Without signal handlers the process stops only when it is killed, which it must
+            // tolerate anyway.
+            return std::future::pending().await;
+        };
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
     }
 }
 
