@@ -3,6 +3,7 @@
 //!
 //! Each module imports only modules that are listed before it.
 //!
+//! - `cli`: the output formats that all commands share.
 //! - `host`: this machine's name, addresses and files.
 //! - `pki`: CAs, certificates and join tokens.
 //! - `client`: kubeconfigs, and clients of the Kubernetes API, the store and the Machines service.
@@ -16,6 +17,7 @@
 //! - `install`: creates or joins a cluster, and starts the systemd service.
 
 pub mod backup;
+pub mod cli;
 pub mod client;
 pub mod config;
 pub mod doctor;
