@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use jiff::Timestamp;
-use kontiki_machinery::duration;
-use kontiki_machinery::duration_flags::parse_interval;
+use kontiki_machinery::duration_flags::parse_duration;
 
 /// A time, or how long ago it was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +18,12 @@ impl FromStr for Moment {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let ago = duration::parse_unsigned(text).ok();
-        let ago = ago.or_else(|| parse_interval(text).ok()).map(Self::Ago);
+        // A bare number could be meant as a revision or as a Unix time, so an age needs its unit.
+        let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
+        let ago = parse_duration(text)
+            .ok()
+            .filter(|_| has_unit)
+            .map(Self::Ago);
         ago.or_else(|| text.parse().ok().map(Self::At))
             .ok_or_else(|| {
                 anyhow!(

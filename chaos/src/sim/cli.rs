@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use kontiki_base::env::Env as _;
-use kontiki_machinery::duration_flags::parse_seconds;
+use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::env::SystemEnv;
 use parking_lot::Mutex;
 
@@ -48,7 +48,7 @@ pub struct SimArgs {
 
     /// Simulated time during which faults are injected in each run [default: 60, or the plan's
     /// duration]
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
     pub time: Option<Duration>,
 
     /// Also simulate Kubernetes: an API server, controllers and scheduler on every member, and this
@@ -105,7 +105,7 @@ pub struct ReplayArgs {
 
     /// Simulated time during which faults are injected, when replaying a seed [default: 60, or the
     /// plan's duration]
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
     pub time: Option<Duration>,
 
     /// Number of Kubernetes nodes, when replaying a seed (see `kontiki chaos sim --nodes`)

@@ -97,7 +97,7 @@ fn multiply(number: &str, unit: u128) -> Result<u128, DurationError> {
     Ok(whole.saturating_add(part))
 }
 
-fn go_unit(name: &str) -> Option<Duration> {
+pub(crate) fn go_unit(name: &str) -> Option<Duration> {
     Some(match name {
         "ns" => Duration::from_nanos(1),
         // The micro sign and the Greek letter mu.

@@ -1,87 +1,120 @@
-//! Value parsers for command-line flags that take a duration.
+//! Value parsers for flags and settings that take a duration.
+//!
+//! All accept the same notation: Go's, with `d` for days, as in `90s`, `1h30m` or `7d`. They differ
+//! in their range, and in the unit of a bare number.
 
 use std::time::Duration;
 
-use crate::duration;
+use crate::duration::{self, DurationError};
 
-/// A flag value that is not a duration in the notation that the flag takes.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_hours(24);
+
+/// The reason why a flag does not accept a duration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationFlagError {
-    #[error("{0:?} is not a duration; use a value such as 100ms, 5s, 10m or 1h30m")]
-    Duration(String),
-    #[error("{0:?} is not a positive number of seconds")]
-    Seconds(String),
-    #[error("invalid interval {0:?}: expected a value such as 30s, 15m, 1h or 1d")]
-    Interval(String),
+    #[error("not a duration; use a value such as 250ms, 90s, 1h30m or 7d")]
+    Syntax,
+    #[error("the duration is too long")]
+    TooLong,
+    #[error("the duration must be at least 1s")]
+    TooShort,
+    #[error("the duration must be a whole number of {0}")]
+    Fraction(&'static str),
 }
 
-/// Parses a duration in Go's notation, or a bare number of nanoseconds as in etcd's configuration
-/// file.
+/// Parses a duration. A bare number is in seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, DurationFlagError> {
-    if let Ok(nanos) = text.parse::<u64>() {
-        return Ok(Duration::from_nanos(nanos));
-    }
-    duration::parse_unsigned(text).map_err(|_| DurationFlagError::Duration(text.to_owned()))
+    parse(text, "s")
 }
 
-/// Parses a positive whole number of seconds, with or without the unit `s`.
-pub fn parse_seconds(text: &str) -> Result<Duration, DurationFlagError> {
-    match text.strip_suffix('s').unwrap_or(text).parse::<u64>() {
-        Ok(seconds) if seconds > 0 => Ok(Duration::from_secs(seconds)),
-        _ => Err(DurationFlagError::Seconds(text.to_owned())),
-    }
-}
-
-/// Parses a positive whole number with the unit `s`, `m`, `h` or `d`.
+/// Parses a duration of at least one second. A bare number is in seconds.
 pub fn parse_interval(text: &str) -> Result<Duration, DurationFlagError> {
-    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
-    let has_one_unit = matches!(unit, "s" | "m" | "h" | "d");
-    match duration::parse_with_units(text, duration::openapi_unit) {
-        Ok(interval) if has_one_unit && !interval.is_zero() => Ok(interval),
-        _ => Err(DurationFlagError::Interval(text.to_owned())),
+    Some(parse_duration(text)?)
+        .filter(|interval| *interval >= SECOND)
+        .ok_or(DurationFlagError::TooShort)
+}
+
+/// Parses a duration. A bare number is in nanoseconds, as in etcd's configuration file. New flags
+/// use [`parse_duration`].
+pub fn parse_duration_or_nanos(text: &str) -> Result<Duration, DurationFlagError> {
+    parse(text, "ns")
+}
+
+/// Parses a duration into milliseconds, which are also the unit of a bare number.
+pub fn parse_millis(text: &str) -> Result<u64, DurationFlagError> {
+    count(parse(text, "ms")?, Duration::from_millis(1), "milliseconds")
+}
+
+/// Parses a duration into seconds, which are also the unit of a bare number.
+pub fn parse_secs<T: TryFrom<u128>>(text: &str) -> Result<T, DurationFlagError> {
+    count(parse(text, "s")?, SECOND, "seconds")
+}
+
+/// Parses a duration into days, which are also the unit of a bare number.
+pub fn parse_days(text: &str) -> Result<u16, DurationFlagError> {
+    count(parse(text, "d")?, DAY, "days")
+}
+
+fn parse(text: &str, bare_unit: &str) -> Result<Duration, DurationFlagError> {
+    let with_unit: &str = match text.parse::<u128>() {
+        Ok(number) => &format!("{number}{bare_unit}"),
+        Err(_) => text,
+    };
+    let unit_of = |name: &str| duration::go_unit(name).or((name == "d").then_some(DAY));
+    duration::parse_with_units(with_unit, unit_of).map_err(|error| match error {
+        DurationError::Syntax => DurationFlagError::Syntax,
+        DurationError::Overflow => DurationFlagError::TooLong,
+    })
+}
+
+fn count<T: TryFrom<u128>>(
+    duration: Duration,
+    unit: Duration,
+    unit_name: &'static str,
+) -> Result<T, DurationFlagError> {
+    if !duration.as_nanos().is_multiple_of(unit.as_nanos()) {
+        return Err(DurationFlagError::Fraction(unit_name));
     }
+    T::try_from(duration.as_nanos() / unit.as_nanos()).map_err(|_| DurationFlagError::TooLong)
 }
 
 #[cfg(test)]
 mod tests {
+    use super::DurationFlagError::{Fraction, Syntax, TooLong, TooShort};
     use super::*;
 
     #[test]
-    fn durations_parse_as_in_go() {
+    fn notation_is_that_of_go_with_days() {
         for (text, millis) in [
-            ("5s", 5_000),
-            ("10m", 600_000),
             ("1h30m", 5_400_000),
             ("100ms", 100),
             ("1.5s", 1_500),
             ("0s", 0),
-            ("5000000000", 5_000),
+            ("1d1s", 86_401_000),
         ] {
-            assert_eq!(
-                parse_duration(text),
-                Ok(Duration::from_millis(millis)),
-                "{text}"
-            );
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)));
+            assert_eq!(parse_millis(text), Ok(millis));
         }
-        for bad in ["", "s", "5 s", "5d", "-1s", "1..2s"] {
-            assert!(parse_duration(bad).is_err(), "{bad}");
+        for text in ["", "s", "5 s", "1w", "-1s", "-1", "1..2s", "1m30"] {
+            assert_eq!(parse_duration(text), Err(Syntax), "{text}");
         }
     }
 
     #[test]
-    fn parse_seconds_accepts_only_positive_seconds() {
-        assert_eq!(parse_seconds("60s"), Ok(Duration::from_secs(60)));
-        assert_eq!(parse_seconds("7"), Ok(Duration::from_secs(7)));
-        assert!(parse_seconds("0").is_err() && parse_seconds("1h").is_err());
+    fn bare_number_has_the_unit_of_its_parser() {
+        assert_eq!(parse_interval("7"), Ok(7 * SECOND));
+        assert_eq!(parse_duration_or_nanos("7000000000"), Ok(7 * SECOND));
+        assert_eq!(parse_millis("7"), Ok(7));
+        assert_eq!(parse_secs::<u16>("7"), Ok(7));
+        assert_eq!(parse_days("7"), Ok(7));
     }
 
     #[test]
-    fn parse_interval_requires_positive_number_and_unit() {
-        for (text, seconds) in [("30s", 30), ("15m", 900), ("1h", 3_600), ("2d", 172_800)] {
-            assert_eq!(parse_interval(text), Ok(Duration::from_secs(seconds)));
-        }
-        for bad in ["", "1", "h", "0h", "1w", "-1h", "99999999999999999999h"] {
-            assert!(parse_interval(bad).is_err(), "{bad}");
-        }
+    fn duration_that_does_not_fit_is_rejected_and_not_rounded() {
+        assert_eq!(parse_interval("999ms"), Err(TooShort));
+        assert_eq!(parse_duration("99999999999999999999h"), Err(TooLong));
+        assert_eq!(parse_secs::<u16>("1d"), Err(TooLong));
+        assert_eq!(parse_days("36h"), Err(Fraction("days")));
     }
 }

@@ -8,7 +8,7 @@ use clap::error::Error;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use kontiki_store::config::ETCD_VERSION;
-use kontiki_store::flags::{FLAGS, Flag, FlagKind, FlagSupport, FlagValues};
+use kontiki_store::flags::{Flag, FlagKind, FlagSupport, FlagValues, all_flags};
 
 /// Arguments of `kontiki store`.
 #[derive(Debug)]
@@ -74,9 +74,7 @@ impl Args for StoreArgs {
             "The flags and environment variables are etcd's. `--help` also \
                 lists those that are ignored or not supported.",
         );
-        FLAGS
-            .iter()
-            .fold(command, |command, flag| command.arg(to_clap_arg(flag)))
+        all_flags().fold(command, |command, flag| command.arg(to_clap_arg(flag)))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -95,7 +93,7 @@ impl FromArgMatches for StoreArgs {
             ))
         };
         Ok(Self {
-            flags: FLAGS.iter().filter(was_given).filter_map(value).collect(),
+            flags: all_flags().filter(was_given).filter_map(value).collect(),
         })
     }
 

@@ -142,7 +142,8 @@ pub fn apply(flags: &FlagValues, env: Arc<dyn Env>) -> Result<ParsedFlags, FlagE
         },
         auth: AuthOptions {
             token: flags.get("auth-token").to_owned(),
-            token_ttl: Duration::from_secs(u64_flag(flags, "auth-token-ttl")?),
+            token_ttl: duration_flags::parse_duration(flags.get("auth-token-ttl"))
+                .map_err(|reason| flags.invalid_value("auth-token-ttl", reason))?,
             bcrypt_cost: u32::try_from(u64_flag(flags, "bcrypt-cost")?).unwrap_or(u32::MAX),
             client_cert_auth: bool_flag(flags, "client-cert-auth")?,
         },
@@ -205,12 +206,17 @@ fn u64_flag(flags: &FlagValues, name: &'static str) -> Result<u64, FlagError> {
         .map_err(|_| flags.invalid_value(name, "must be a whole number"))
 }
 
+fn millis_flag(flags: &FlagValues, name: &'static str) -> Result<u64, FlagError> {
+    duration_flags::parse_millis(flags.get(name))
+        .map_err(|reason| flags.invalid_value(name, reason))
+}
+
 fn bool_flag(flags: &FlagValues, name: &'static str) -> Result<bool, FlagError> {
     value::parse_bool(flags.get(name)).map_err(|reason| flags.invalid_value(name, reason))
 }
 
 fn duration_flag(flags: &FlagValues, name: &'static str) -> Result<Duration, FlagError> {
-    duration_flags::parse_duration(flags.get(name))
+    duration_flags::parse_duration_or_nanos(flags.get(name))
         .map_err(|reason| flags.invalid_value(name, reason))
 }
 
@@ -446,8 +452,8 @@ fn http_access(flags: &FlagValues) -> HttpAccess {
 }
 
 fn timings(flags: &FlagValues) -> Result<Timings, FlagError> {
-    let heartbeat = u64_flag(flags, "heartbeat-interval")?;
-    let election = u64_flag(flags, "election-timeout")?;
+    let heartbeat = millis_flag(flags, "heartbeat-interval")?;
+    let election = millis_flag(flags, "election-timeout")?;
     if heartbeat == 0 {
         return Err(flags.invalid_value("heartbeat-interval", "must be greater than zero"));
     }
@@ -601,12 +607,13 @@ mod tests {
             ),
             ("election-timeout=300", "five times --heartbeat-interval"),
             ("election-timeout=99999", "50000"),
+            ("election-timeout=1m", "50000"),
             // Five times this value wraps around to 4.
             (
                 "heartbeat-interval=3689348814741910324",
                 "five times --heartbeat-interval",
             ),
-            ("heartbeat-interval=fast", "whole number"),
+            ("heartbeat-interval=fast", "not a duration"),
             ("max-request-bytes=999999999999", "between 1 byte"),
             ("watch-progress-notify-interval=1ms", "100 ms"),
             ("metrics=all", "basic or extensive"),
@@ -773,9 +780,7 @@ mod tests {
             "tls-max-version",
             "cipher-suites",
         ];
-        for spec in super::super::FLAGS
-            .iter()
-            .filter(|spec| spec.support == FlagSupport::Supported)
+        for spec in super::super::all_flags().filter(|spec| spec.support == FlagSupport::Supported)
         {
             assert!(
                 tested_elsewhere.contains(&spec.name)

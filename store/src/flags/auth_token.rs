@@ -7,7 +7,7 @@ use crate::auth::jwt::{JwtKeys, JwtProvider};
 use crate::auth::password::BCRYPT_COST_RANGE;
 use crate::auth::{AuthOptions, TokenProvider};
 use crate::error::StoreError;
-use kontiki_machinery::duration_flags::parse_duration;
+use kontiki_machinery::duration_flags::parse_duration_or_nanos;
 
 /// The default lifetime of a JWT, as in etcd.
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
@@ -70,7 +70,7 @@ fn parse_jwt_options(options: &str) -> Result<TokenProvider, StoreError> {
             Some(("sign-method", name)) => method = Some(name),
             Some(("pub-key", path)) => keys.public = Some(read_key_file(path)?),
             Some(("priv-key", path)) => keys.private = Some(read_key_file(path)?),
-            Some(("ttl", text)) => match parse_duration(text) {
+            Some(("ttl", text)) => match parse_duration_or_nanos(text) {
                 Ok(parsed) if !parsed.is_zero() => ttl = parsed,
                 _ => {
                     return token_option_error(format!(

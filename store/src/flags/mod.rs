@@ -14,7 +14,7 @@ pub mod value;
 
 pub use apply::{ParsedFlags, apply};
 pub use sources::{FlagSource, FlagValues};
-pub use table::{FLAGS, Flag, FlagKind, FlagSupport, find_flag};
+pub use table::{FLAG_GROUPS, Flag, FlagKind, FlagSupport, all_flags, find_flag};
 
 /// An invalid flag. Each message names the flag and says how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use yaml_serde::Value;
 
 use super::FlagError;
-use super::table::{FLAGS, Flag, find_flag};
+use super::table::{Flag, all_flags, find_flag};
 
 /// Where a flag's value came from.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +64,7 @@ impl FlagValues {
             flags.insert(&name, value, FlagSource::CommandLine)?;
         }
         for (variable, value) in environment {
-            let Some(spec) = FLAGS.iter().find(|flag| is_env_var_for(&variable, flag)) else {
+            let Some(spec) = all_flags().find(|flag| is_env_var_for(&variable, flag)) else {
                 if variable.starts_with("ETCD_") && !NON_FLAG_ENV_VARS.contains(&variable.as_str())
                 {
                     flags.unknown_env_vars.push(variable);
@@ -156,8 +156,7 @@ impl FlagValues {
 
     /// Returns a flag's value, or its default if it was not set.
     pub fn get(&self, name: &'static str) -> &str {
-        let default = FLAGS
-            .iter()
+        let default = all_flags()
             .find(|flag| flag.name == name)
             .map_or("", |flag| flag.default);
         self.values.get(name).map_or(default, |(value, _)| value)
@@ -170,7 +169,7 @@ impl FlagValues {
 
     /// Returns every flag that was set, with its value and source.
     pub fn entries(&self) -> impl Iterator<Item = (&'static Flag, &str, &FlagSource)> {
-        FLAGS.iter().filter_map(|flag| {
+        all_flags().filter_map(|flag| {
             self.values
                 .get(flag.name)
                 .map(|(value, origin)| (flag, value.as_str(), origin))

@@ -109,15 +109,26 @@ const SIZE_BASED_RETENTION: &str =
     "log retention and snapshots are based on size, not entry count, and need no tuning";
 const NO_BACKEND_TUNING: &str =
     "the storage engine batches writes automatically and has no such setting";
-const ON_DEMAND_HASH_CHECK: &str =
-    "member hashes can be compared on demand (`etcdctl endpoint hashkv`)";
+const CONTINUOUS_HASH_CHECK: &str =
+    "members always compare their data, and one that differs is rebuilt from the others";
 const LOGS_TO_STDERR: &str =
     "logs go to standard error; redirect them in the process that starts the store";
 const NO_DISCOVERY: &str = "there is no discovery; list the members in --initial-cluster";
 
-/// All flags, in `--help` order.
-pub const FLAGS: &[Flag] = &[
-    // Member.
+/// All flags under their headings, in `--help` order.
+pub const FLAG_GROUPS: &[(&str, &[Flag])] = &[
+    ("Member", MEMBER_FLAGS),
+    ("Consensus", CONSENSUS_FLAGS),
+    ("Requests", REQUEST_FLAGS),
+    ("Quota and compaction", STORAGE_FLAGS),
+    ("TLS", TLS_FLAGS),
+    ("Authentication", AUTHENTICATION_FLAGS),
+    ("HTTP", HTTP_FLAGS),
+    ("Logging", LOG_FLAGS),
+    ("Discovery", DISCOVERY_FLAGS),
+];
+
+const MEMBER_FLAGS: &[Flag] = &[
     supported(
         "name",
         Text("NAME"),
@@ -195,19 +206,21 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Read all flags from this YAML file and ignore the command line and environment",
     ),
-    // Consensus.
+];
+
+const CONSENSUS_FLAGS: &[Flag] = &[
     supported(
         "heartbeat-interval",
-        Text("MS"),
+        DURATION,
         "100",
-        "Milliseconds between the leader's heartbeats",
+        "Interval between the leader's heartbeats; a bare number is in milliseconds",
     ),
     supported(
         "election-timeout",
-        Text("MS"),
+        DURATION,
         "1000",
-        "Maximum milliseconds without a leader before a member starts an election; \
-         it waits at least 70% of this",
+        "Maximum time without a leader before a member starts an election; \
+         it waits at least 70% of this. A bare number is in milliseconds",
     ),
     supported(
         "auto-heal",
@@ -261,7 +274,9 @@ pub const FLAGS: &[Flag] = &[
         "false",
         "restore the cluster from a snapshot instead",
     ),
-    // Requests.
+];
+
+const REQUEST_FLAGS: &[Flag] = &[
     supported(
         "max-request-bytes",
         Text("BYTES"),
@@ -359,19 +374,24 @@ pub const FLAGS: &[Flag] = &[
         "false",
         "a leader change can extend a lease but never shortens it",
     ),
-    ignored("initial-corrupt-check", Bool, "false", ON_DEMAND_HASH_CHECK),
-    ignored("corrupt-check-time", DURATION, "0s", ON_DEMAND_HASH_CHECK),
+    ignored(
+        "initial-corrupt-check",
+        Bool,
+        "false",
+        CONTINUOUS_HASH_CHECK,
+    ),
+    ignored("corrupt-check-time", DURATION, "0s", CONTINUOUS_HASH_CHECK),
     ignored(
         "compact-hash-check-enabled",
         Bool,
         "false",
-        ON_DEMAND_HASH_CHECK,
+        CONTINUOUS_HASH_CHECK,
     ),
     ignored(
         "compact-hash-check-time",
         DURATION,
         "1m",
-        ON_DEMAND_HASH_CHECK,
+        CONTINUOUS_HASH_CHECK,
     ),
     ignored(
         "feature-gates",
@@ -409,7 +429,9 @@ pub const FLAGS: &[Flag] = &[
         "5s",
         "the cluster cannot be downgraded",
     ),
-    // Space.
+];
+
+const STORAGE_FLAGS: &[Flag] = &[
     supported(
         "quota-backend-bytes",
         Text("BYTES"),
@@ -428,7 +450,9 @@ pub const FLAGS: &[Flag] = &[
         "0",
         "History to retain: hours, a duration or a number of revisions; 0 retains all",
     ),
-    // TLS.
+];
+
+const TLS_FLAGS: &[Flag] = &[
     supported(
         "cert-file",
         FILE,
@@ -568,7 +592,9 @@ pub const FLAGS: &[Flag] = &[
         "false",
         "a connecting peer's address is never checked against its certificate",
     ),
-    // Authentication.
+];
+
+const AUTHENTICATION_FLAGS: &[Flag] = &[
     supported(
         "auth-token",
         Text("SPEC"),
@@ -577,9 +603,9 @@ pub const FLAGS: &[Flag] = &[
     ),
     supported(
         "auth-token-ttl",
-        NUMBER,
-        "300",
-        "Seconds after its last use until a simple token expires",
+        DURATION,
+        "5m",
+        "Time after its last use until a simple token expires",
     ),
     supported(
         "bcrypt-cost",
@@ -587,7 +613,9 @@ pub const FLAGS: &[Flag] = &[
         "10",
         "bcrypt cost for password hashes, from 4 to 31; each increment doubles the work",
     ),
-    // HTTP.
+];
+
+const HTTP_FLAGS: &[Flag] = &[
     supported(
         "cors",
         Text("ORIGINS"),
@@ -648,7 +676,9 @@ pub const FLAGS: &[Flag] = &[
         "false",
         "address reuse is always enabled",
     ),
-    // Logs and traces.
+];
+
+const LOG_FLAGS: &[Flag] = &[
     supported(
         "log-level",
         Text("LEVEL"),
@@ -692,7 +722,9 @@ pub const FLAGS: &[Flag] = &[
         "0",
         "see --otlp-endpoint",
     ),
-    // Discovery.
+];
+
+const DISCOVERY_FLAGS: &[Flag] = &[
     unsupported("discovery", Text("URL"), "", NO_DISCOVERY),
     unsupported("discovery-srv", Text("DOMAIN"), "", NO_DISCOVERY),
     unsupported("discovery-srv-name", Text("NAME"), "", NO_DISCOVERY),
@@ -707,12 +739,15 @@ pub const FLAGS: &[Flag] = &[
     ignored("discovery-proxy", Text("URL"), "", NO_DISCOVERY),
 ];
 
+/// Returns the flags of all groups.
+pub fn all_flags() -> impl Iterator<Item = &'static Flag> {
+    FLAG_GROUPS.iter().flat_map(|(_, flags)| flags.iter())
+}
+
 /// Looks up a flag by its etcd name, its Kontiki alias or its former `experimental-` name.
 pub fn find_flag(name: &str) -> Option<&'static Flag> {
     let stable_name = name.strip_prefix("experimental-").unwrap_or(name);
-    FLAGS
-        .iter()
-        .find(|flag| flag.name == stable_name || flag.alias == Some(name))
+    all_flags().find(|flag| flag.name == stable_name || flag.alias == Some(name))
 }
 
 #[cfg(test)]
@@ -800,7 +835,7 @@ mod tests {
     #[test]
     fn flags_are_unique_and_documented() {
         let mut names = BTreeSet::new();
-        for spec in FLAGS {
+        for spec in all_flags() {
             assert!(
                 names.insert(spec.name) && spec.alias.is_none_or(|alias| names.insert(alias)),
                 "{} is defined twice",

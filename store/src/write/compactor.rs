@@ -11,7 +11,7 @@ use std::time::Duration;
 use kontiki_base::env::{Env, MonoTime, Task};
 use kontiki_base::ids::Revision;
 use kontiki_base::kv::KvError;
-use kontiki_machinery::duration;
+use kontiki_machinery::duration_flags;
 use kontiki_mvcc::Command;
 
 use super::propose::Proposer;
@@ -90,11 +90,13 @@ impl Retention {
                 hours.unsigned_abs().saturating_mul(3600),
             ))),
             (CompactionMode::Revision, Some(revisions)) => Ok(Self::Revisions(revisions)),
-            (CompactionMode::Periodic, None) => match duration::parse_unsigned(retention).ok() {
-                Some(period) if period.is_zero() => Ok(Self::Unlimited),
-                Some(period) => Ok(Self::Periodic(period)),
-                None => Err(CompactionConfigError::NotAPeriod(retention.into())),
-            },
+            (CompactionMode::Periodic, None) => {
+                match duration_flags::parse_duration(retention).ok() {
+                    Some(period) if period.is_zero() => Ok(Self::Unlimited),
+                    Some(period) => Ok(Self::Periodic(period)),
+                    None => Err(CompactionConfigError::NotAPeriod(retention.into())),
+                }
+            }
             (CompactionMode::Revision, None) => {
                 Err(CompactionConfigError::NotRevisions(retention.into()))
             }

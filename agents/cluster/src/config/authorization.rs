@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::Args;
 use kontiki_apiserver::{AuthorizationSettings, AuthorizationWebhookSettings, RemoteSettings};
-use kontiki_machinery::duration_flags::parse_duration;
+use kontiki_machinery::duration_flags::parse_duration_or_nanos;
 
 use crate::client::kubeconfig::Kubeconfig;
 
@@ -59,7 +59,7 @@ pub(super) struct AuthorizationArgs {
         requires = "authorization_webhook_config_file",
         conflicts_with = "authorization_config",
         default_value = "5m",
-        value_parser = parse_duration
+        value_parser = parse_duration_or_nanos
     )]
     authorization_webhook_cache_authorized_ttl: Duration,
 
@@ -71,7 +71,7 @@ pub(super) struct AuthorizationArgs {
         requires = "authorization_webhook_config_file",
         conflicts_with = "authorization_config",
         default_value = "30s",
-        value_parser = parse_duration
+        value_parser = parse_duration_or_nanos
     )]
     authorization_webhook_cache_unauthorized_ttl: Duration,
 }

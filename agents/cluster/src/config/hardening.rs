@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::{ArgAction, Args};
 use kontiki_apiserver::AdmissionSettings;
-use kontiki_machinery::duration_flags::parse_duration;
+use kontiki_machinery::duration_flags::parse_duration_or_nanos;
 use kontiki_store::config::{cipher_suites, find_cipher_suite};
 use rustls::SupportedCipherSuite;
 
@@ -42,7 +42,7 @@ pub(super) struct HardeningArgs {
     service_account_lookup: Option<bool>,
 
     /// Must be 1m, the timeout of all requests other than watches and streams
-    #[arg(long, help_heading = HEADING, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, help_heading = HEADING, value_name = "DURATION", value_parser = parse_duration_or_nanos)]
     request_timeout: Option<Duration>,
 }
 

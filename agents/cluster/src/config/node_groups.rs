@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kontiki_agents::autoscale::{AutoscalerState, ExternalGrpcProvider};
 use kontiki_control::autoscale::cluster_autoscaler::Settings;
-use kontiki_machinery::duration_flags::parse_duration;
+use kontiki_machinery::duration_flags::parse_duration_or_nanos;
 use kontiki_proto::client::{ClientTls, secured};
 use tonic::transport::Endpoint;
 
@@ -43,20 +43,20 @@ pub struct AutoscalerArgs {
     scale_down_utilization_threshold: Option<f64>,
 
     /// How long a node must be unneeded before it is removed [default: 10m]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = HEADING)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_or_nanos, help_heading = HEADING)]
     scale_down_unneeded_time: Option<Duration>,
 
     /// How long a node that is not Ready must be unneeded before it is removed [default: 20m]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = HEADING)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_or_nanos, help_heading = HEADING)]
     scale_down_unready_time: Option<Duration>,
 
     /// How long scale-down pauses after a scale-up [default: 10m]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = HEADING)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_or_nanos, help_heading = HEADING)]
     scale_down_delay_after_add: Option<Duration>,
 
     /// Maximum time for a new instance to register as a node before the autoscaler gives up on it
     /// [default: 15m]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = HEADING)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_or_nanos, help_heading = HEADING)]
     max_node_provision_time: Option<Duration>,
 
     /// Maximum number of nodes in the cluster, including nodes outside of node groups. 0 means no

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use kontiki_machinery::duration_flags::parse_duration;
+use kontiki_machinery::duration_flags::parse_duration_or_nanos;
 
 const HEADING: &str = "Node monitoring";
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,12 +24,12 @@ pub struct NodeMonitorArgs {
     /// Time without a heartbeat after which a node is marked unreachable. It must be at least six
     /// times the --node-heartbeat-interval of every server
     #[arg(long, value_name = "DURATION", default_value = "6s", help_heading = HEADING)]
-    #[arg(value_parser = parse_duration)]
+    #[arg(value_parser = parse_duration_or_nanos)]
     pub node_monitor_grace_period: Duration,
 }
 
 fn parse_heartbeat_interval(text: &str) -> Result<Duration> {
-    let interval = parse_duration(text)?;
+    let interval = parse_duration_or_nanos(text)?;
     ensure!(
         (MIN_HEARTBEAT_INTERVAL..=MAX_HEARTBEAT_INTERVAL).contains(&interval),
         "expected a duration from {MIN_HEARTBEAT_INTERVAL:?} to {MAX_HEARTBEAT_INTERVAL:?}"

@@ -12,7 +12,7 @@ use kontiki_apiserver::{
     TokenWebhookSettings,
 };
 use kontiki_base::format;
-use kontiki_machinery::duration_flags::parse_duration;
+use kontiki_machinery::duration_flags::parse_duration_or_nanos;
 use kontiki_store::config::{Pem, StoreConfig};
 
 use super::authorization::{AuthorizationArgs, load_webhook_config};
@@ -136,7 +136,7 @@ pub struct SecurityArgs {
         value_name = "DURATION",
         requires = "token_webhook",
         default_value = "2m",
-        value_parser = parse_duration
+        value_parser = parse_duration_or_nanos
     )]
     authentication_token_webhook_cache_ttl: Duration,
 
@@ -193,7 +193,7 @@ pub struct SecurityArgs {
         value_name = "DURATION",
         requires = "cluster_signing_cert_file",
         default_value = "8760h",
-        value_parser = parse_duration
+        value_parser = parse_duration_or_nanos
     )]
     cluster_signing_duration: Duration,
 
@@ -295,7 +295,7 @@ pub struct SecurityArgs {
         value_name = "DURATION",
         requires = "audit_webhook_config_file",
         default_value = "5s",
-        value_parser = parse_duration
+        value_parser = parse_duration_or_nanos
     )]
     audit_webhook_batch_max_wait: Duration,
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use k8s_openapi::jiff::SignedDuration;
-use kontiki_machinery::duration;
+use kontiki_machinery::duration_flags;
 use kontiki_model::quantity;
 
 /// A node condition that reports resource pressure.
@@ -160,7 +160,7 @@ impl FromStr for Period {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         // The flags also accept jiff's notations, such as `1 minute` and `PT30S`.
         let with_jiff = |_| text.parse::<SignedDuration>().and_then(Duration::try_from);
-        duration::parse_unsigned(text)
+        duration_flags::parse_duration(text)
             .or_else(with_jiff)
             .map(Self)
             .map_err(|_| ParsePolicyError::Duration(text.to_owned()))

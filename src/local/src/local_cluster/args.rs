@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use kontiki_cluster::config::network::NetworkArgs;
 use kontiki_cluster::host::paths::default_data_dir;
 use kontiki_cluster::sandbox::SandboxArgs;
-use kontiki_machinery::duration_flags::parse_seconds;
+use kontiki_machinery::duration_flags::parse_interval;
 
 use super::node_pool::NodePoolArgs;
 use super::publish::PublishedPort;
@@ -62,7 +62,7 @@ pub struct UpArgs {
     pub(crate) detach: bool,
 
     /// Maximum time to wait for the cluster to become ready
-    #[arg(long, value_name = "SECONDS", default_value = "120", value_parser = parse_seconds)]
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_interval)]
     pub(crate) timeout: Duration,
 
     /// Stop the cluster when the process with this PID exits. For test harnesses, which may be

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use kontiki_machinery::duration_flags::parse_seconds;
+use kontiki_machinery::duration_flags::parse_interval;
 use serde_json::json;
 
 use super::report::ScenarioResult;
@@ -87,21 +87,21 @@ pub(crate) struct EtcdArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     repeat: Option<u32>,
 
-    /// Length of the measured part of each run, in seconds
+    /// Length of the measured part of each run
     #[arg(
         long,
-        value_name = "SECONDS",
-        default_value = "5",
-        value_parser = parse_seconds
+        value_name = "DURATION",
+        default_value = "5s",
+        value_parser = parse_interval
     )]
     duration: Duration,
 
-    /// Length of the warm-up before each measurement, in seconds
+    /// Length of the warm-up before each measurement
     #[arg(
         long,
-        value_name = "SECONDS",
-        default_value = "1",
-        value_parser = parse_seconds
+        value_name = "DURATION",
+        default_value = "1s",
+        value_parser = parse_interval
     )]
     warmup: Duration,
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use kontiki_machinery::duration_flags::parse_seconds;
+use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::etcd::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -59,7 +59,7 @@ pub(crate) struct HistoryArgs {
     value: usize,
 
     /// How long revisions are kept, in the format of --auto-compaction-retention
-    #[arg(long, value_name = "TIME", default_value = "5m")]
+    #[arg(long, value_name = "DURATION", default_value = "5m")]
     retention: String,
 
     /// Number of concurrent clients
@@ -89,12 +89,12 @@ pub(crate) struct HistoryArgs {
     )]
     members: u8,
 
-    /// Length of each measurement window, in seconds
+    /// Length of each measurement window
     #[arg(
         long,
-        value_name = "SECONDS",
-        default_value = "5",
-        value_parser = parse_seconds
+        value_name = "DURATION",
+        default_value = "5s",
+        value_parser = parse_interval
     )]
     window: Duration,
 

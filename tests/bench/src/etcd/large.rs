@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use clap::Args;
 use kontiki_base::env::Env as _;
-use kontiki_machinery::duration_flags::parse_seconds;
+use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::raft::node::InitialMember;
 use kontiki_store::snapshot::Progress;
@@ -90,21 +90,21 @@ pub(crate) struct LargeArgs {
     )]
     connections: u32,
 
-    /// Length of the measurement of each workload, in seconds
+    /// Length of the measurement of each workload
     #[arg(
         long,
-        value_name = "SECONDS",
-        default_value = "20",
-        value_parser = parse_seconds
+        value_name = "DURATION",
+        default_value = "20s",
+        value_parser = parse_interval
     )]
     duration: Duration,
 
-    /// Length of the warm-up before each measurement, in seconds
+    /// Length of the warm-up before each measurement
     #[arg(
         long,
-        value_name = "SECONDS",
-        default_value = "5",
-        value_parser = parse_seconds
+        value_name = "DURATION",
+        default_value = "5s",
+        value_parser = parse_interval
     )]
     warmup: Duration,
 

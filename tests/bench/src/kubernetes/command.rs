@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum as _};
 use indicatif::ProgressBar;
 use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
-use kontiki_machinery::duration_flags::parse_seconds;
+use kontiki_machinery::duration_flags::parse_interval;
 use serde_json::Value;
 
 use super::load::{LoadArgs, Workload};
@@ -56,13 +56,13 @@ pub(crate) struct KubeBenchArgs {
     )]
     fields: Vec<String>,
 
-    /// After the workloads, replace 100 pods per second for this many seconds, and report memory
+    /// After the workloads, replace 100 pods per second for this long, and report memory
     /// again
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
     churn: Option<std::time::Duration>,
 
-    /// At the end, stay idle for this many seconds, and report memory again
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    /// At the end, stay idle for this long, and report memory again
+    #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
     idle: Option<std::time::Duration>,
 
     /// Do not delete the pods afterwards

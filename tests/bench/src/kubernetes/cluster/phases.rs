@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use k8s_openapi::jiff::Timestamp;
 use kontiki_cluster::client::rest::KubeClient;
-use kontiki_machinery::duration_flags::parse_seconds;
+use kontiki_machinery::duration_flags::parse_interval;
 use tokio::task::JoinSet;
 
 use super::api::TimedClient;
@@ -71,7 +71,7 @@ pub(super) struct PhaseArgs {
     pods_only: bool,
 
     /// Give up if a phase takes longer than this
-    #[arg(long, value_name = "SECONDS", default_value = "1800", value_parser = parse_seconds)]
+    #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = parse_interval)]
     timeout: Duration,
 }
 
