@@ -1,7 +1,7 @@
 //! Core types and traits shared by all Kontiki crates.
 //!
 //! This crate does no I/O, reads no clock and depends on no async runtime. Every other crate may
-//! depend on it, and it depends on no other Kontiki crate.
+//! depend on it, and it depends on no Kontiki crate but `kontiki-machinery`.
 //!
 //! - [`ids`]: numeric newtypes such as [`Revision`], [`Term`], [`LogIndex`], [`MemberId`] and
 //!   [`LeaseId`].
@@ -17,7 +17,7 @@
 //! - [`limits`]: every resource limit, and what happens when it is reached.
 //! - [`format`](mod@format): storage format versions.
 //! - [`gaps`]: API fields that are accepted but not implemented yet.
-//! - [`invariant`]: named invariants and the [`check!`] macro.
+//! - [`invariant`]: named invariants, which [`check!`] and [`require!`] assert.
 //! - [`metrics`]: content negotiation for metrics endpoints.
 //! - [`mod@mutant`]: deliberate bugs for mutation testing of the chaos harness.
 //! - [`kv`]: the interface between the API server and the store, [`kv::Kv`], with its requests and

@@ -10,6 +10,7 @@
 //! - [`quantity`]: resource quantities, such as `100m` and `1.5Gi`.
 //! - [`quote`]: Go's string quoting, for error messages that must equal upstream's.
 //! - [`selector`]: parsing, matching and formatting of label selectors.
+//! - [`splitmix`]: the seeded pseudorandom number generator.
 
 pub mod cidr;
 pub mod cron;
@@ -19,3 +20,4 @@ pub mod hash;
 pub mod quantity;
 pub mod quote;
 pub mod selector;
+pub mod splitmix;
