@@ -434,8 +434,8 @@ async fn check_compaction(server: &ApiServer) {
         failure: vec![op(get_op("compact_rev_key"))],
     };
     let mut kv = KvClient::new(server.channel.clone());
-    assert!(kv.txn(0.lock()).await.unwrap().into_inner().succeeded);
-    let lost = kv.txn(0.lock()).await.unwrap().into_inner();
+    assert!(kv.txn(lock(0)).await.unwrap().into_inner().succeeded);
+    let lost = kv.txn(lock(0)).await.unwrap().into_inner();
     let Some(Response::ResponseRange(winner)) = &lost.responses[0].response else {
         panic!("the losing compactor should read the winner's value")
     };

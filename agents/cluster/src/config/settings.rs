@@ -104,7 +104,7 @@ pub fn describe_difference(own: &Setting, other: &Setting, other_name: &str) -> 
 }
 
 /// Converts settings for a join request.
-pub(crate) fn for_join(settings: Vec<Setting>) -> Vec<machine::Setting> {
+pub fn for_join(settings: Vec<Setting>) -> Vec<machine::Setting> {
     let convert = |setting: Setting| machine::Setting {
         name: setting.name,
         uses: setting.uses,
@@ -115,14 +115,14 @@ pub(crate) fn for_join(settings: Vec<Setting>) -> Vec<machine::Setting> {
 
 /// The differences between a joining server and a member.
 #[derive(Debug, Default)]
-pub(crate) struct Differences {
+pub struct Differences {
     /// Those with which the joining server could not serve.
-    pub(crate) errors: Vec<String>,
-    pub(crate) warnings: Vec<String>,
+    pub errors: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// Compares the settings of a joining server with those of the member `member_name`.
-pub(crate) fn compare_joining(
+pub fn compare_joining(
     joining: Vec<machine::Setting>,
     member: &[Setting],
     member_name: &str,

@@ -518,7 +518,7 @@ fn endpoint_slices_carry_the_time_of_the_change_that_they_reflect() {
     };
     let settled_time = |c: &mut Cluster| {
         c.settle(|_| false, |_| {});
-        slices(c)[0]["metadata"]["annotations"][network::trigger_time::TRIGGER_TIME_ANNOTATION]
+        slices(c)[0]["metadata"]["annotations"][kontiki_control::feed::TRIGGER_TIME_ANNOTATION]
             .clone()
     };
     c.apply(pod(1, "True", "2020-01-01T00:00:01Z"));

@@ -16,7 +16,7 @@ use kontiki_base::net::{
     PeerStreamHalves, Refusal,
 };
 use kontiki_mvcc::{Command, Outcome};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::engine::Engine;

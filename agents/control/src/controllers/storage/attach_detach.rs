@@ -17,7 +17,6 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
-use sha2::Digest as _;
 
 use super::pod_pvcs;
 use crate::attachment::{
