@@ -3,9 +3,10 @@
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use futures::future::LocalBoxFuture;
+use kontiki_base::build_info::BuildInfo;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_proto::env::terminated;
 
-use super::profile::{build_profile, is_optimized};
 use super::{decide, schedule};
 use crate::etcd::compare::{EtcdArgs, run_etcd};
 use crate::etcd::{history, large, scenario};
@@ -77,7 +78,7 @@ enum BenchCommand {
     /// store is involved, so the results exclude the writes that bind pods.
     Schedule(schedule::ScheduleArgs),
     /// Time an RBAC decision with 10,000 bindings, and a node autoscaler decision for 10,000 pods
-    Decide,
+    Decide(OutputArgs),
     /// Measure how long an endpoint change takes to reach the nftables rules of all nodes, with
     /// many Services
     ///
@@ -93,12 +94,7 @@ pub fn run(args: BenchArgs) -> LocalBoxFuture<'static, Result<()>> {
 }
 
 async fn run_until_interrupted(args: BenchArgs) -> Result<()> {
-    if !is_optimized() {
-        eprintln!(
-            "warning: this build is not optimized, so the results will be too low; \
-             benchmark the binary of `cargo build --release` or `make dist`"
-        );
-    }
+    let profile = BuildInfo::current().profile;
     // This benchmark handles the first Ctrl-C itself: it cleans up, and prints the finished phases.
     let cleans_up = matches!(&args.bench, BenchCommand::Cluster(_));
     let interrupted = async {
@@ -117,10 +113,10 @@ async fn run_until_interrupted(args: BenchArgs) -> Result<()> {
                 BenchCommand::Kube(args) => Box::pin(kubernetes::run(&args)).await,
                 BenchCommand::Cluster(args) => Box::pin(kubernetes::cluster::run(&args)).await,
                 BenchCommand::Services(args) => kubernetes::services::run(&args).await,
-                BenchCommand::Decide => decide::run(build_profile()),
+                BenchCommand::Decide(output) => decide::run(output, profile),
                 BenchCommand::History(args) => history::run(&args).await,
                 BenchCommand::Large(args) => large::run(&args).await,
-                BenchCommand::Schedule(args) => schedule::run(&args, build_profile()).await,
+                BenchCommand::Schedule(args) => schedule::run(&args, profile).await,
             }
         } => result,
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use kontiki_base::env::{MonoTime, WallMs};
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_control::autoscale::cluster_autoscaler::{ClusterSimulator, NodeGroup, Planner, Step};
 use kontiki_control::cluster_state::Change;
 use kontiki_control::scheduler::Snapshot;
@@ -18,20 +19,26 @@ const BINDINGS: u32 = 10_000;
 const PODS: u32 = 10_000;
 const NODE_GROUPS: u32 = 20;
 
-pub(crate) fn run(build: &str) -> Result<()> {
-    println!("{build} build; decisions on one thread\n");
-    for (verb, outcome) in [("get", "allowed"), ("delete", "denied")] {
-        println!(
-            "{outcome} request with {BINDINGS} RBAC bindings: {:.1?}",
-            time_authorization(verb)?
-        );
-    }
-    let (nodes, elapsed) = time_scale_up()?;
-    println!(
-        "scale-up by {nodes} nodes for {PODS} pending pods with {NODE_GROUPS} node groups: \
-         {elapsed:.1?}"
-    );
-    Ok(())
+pub(crate) fn run(output: OutputArgs, build: &str) -> Result<()> {
+    let allowed = time_authorization("get")?;
+    let denied = time_authorization("delete")?;
+    let (nodes, scale_up) = time_scale_up()?;
+    let report = json!({
+        "build": build,
+        "allowed_request_seconds": allowed.as_secs_f64(),
+        "denied_request_seconds": denied.as_secs_f64(),
+        "scale_up_seconds": scale_up.as_secs_f64(),
+        "scale_up_nodes": nodes,
+    });
+    output.print(&report, || {
+        format!(
+            "{build} build; decisions on one thread\n\n\
+             allowed request with {BINDINGS} RBAC bindings: {allowed:.1?}\n\
+             denied request with {BINDINGS} RBAC bindings: {denied:.1?}\n\
+             scale-up by {nodes} nodes for {PODS} pending pods with {NODE_GROUPS} node groups: \
+             {scale_up:.1?}"
+        )
+    })
 }
 
 /// Returns the mean time of one decision. Every user has a binding: half are RoleBindings, half

@@ -9,7 +9,7 @@
 //! - `process`: starts, limits and measures the processes under test.
 //! - `stats`: latency histograms, and medians over repeated runs.
 //! - `chart`: draws time series as SVG.
-//! - `progress`, `profile`: the progress bar, and the build profile that reports name.
+//! - `progress`: the progress bar.
 
 mod chart;
 pub mod command;
@@ -18,7 +18,6 @@ pub mod demo;
 mod etcd;
 mod kubernetes;
 mod process;
-mod profile;
 mod progress;
 mod schedule;
 mod stats;

@@ -10,6 +10,7 @@ use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env as _;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_control::cluster_state::Change;
 use kontiki_control::scheduler::preempt::CandidateSearch;
 use kontiki_control::scheduler::{Decision, NamespaceLabels, Snapshot, schedule};
@@ -70,6 +71,9 @@ pub(crate) struct ScheduleArgs {
     /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
+
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
@@ -114,16 +118,18 @@ pub(crate) async fn run(args: &ScheduleArgs, build: &str) -> Result<()> {
         "{pods} pods are too many for {nodes} nodes: --pods must be at most {}",
         nodes * 2
     );
-    println!("{nodes} nodes, {build} build; decisions on one thread, without writes\n");
-    println!(
+    args.output.progress(format!(
+        "{nodes} nodes, {build} build; decisions on one thread, without writes\n"
+    ));
+    args.output.progress(format!(
         "{:14}{:>8}{:>10}{:>10}{:>10}{:>11}",
         "case", "pods", "pods/s", "p50 ms", "p99 ms", "preempted"
-    );
+    ));
     let mut results = Vec::new();
     for case in &args.run {
         let name = case.to_possible_value().context("the case has no name")?;
         let result = measure(*case, nodes, pods).await?;
-        println!(
+        args.output.progress(format!(
             "{:14}{:>8}{:>10.0}{:>10.2}{:>10.2}{:>11}",
             name.get_name(),
             result.pods,
@@ -131,17 +137,16 @@ pub(crate) async fn run(args: &ScheduleArgs, build: &str) -> Result<()> {
             result.p50_ms,
             result.p99_ms,
             result.preempted
-        );
+        ));
         results.push(result);
     }
+    let report = json!({ "nodes": nodes, "pods": pods, "build": build, "cases": results });
+    args.output.finish(&report)?;
     let Some(path) = &args.json else {
         return Ok(());
     };
-    let text = format!(
-        "{:#}\n",
-        json!({ "nodes": nodes, "pods": pods, "build": build, "cases": results })
-    );
-    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+    std::fs::write(path, format!("{report:#}\n"))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn pod_json(name: &str, replica_set: &str, mut spec: Value) -> Value {

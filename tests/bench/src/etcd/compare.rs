@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_base::build_info::BuildInfo;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_machinery::duration_flags::parse_interval;
 use serde_json::json;
 
@@ -16,7 +18,6 @@ use super::scenario::{DEFAULT_SCENARIOS, QUICK_SCENARIOS, Scenario, Workload};
 use super::{report, restart, runner};
 use crate::process::store_cluster;
 use crate::process::store_cluster::{StoreKind, Target};
-use crate::profile::build_profile;
 use crate::progress::progress_bar;
 
 /// Arguments of `kontiki bench etcd`.
@@ -134,15 +135,24 @@ pub(crate) struct EtcdArgs {
     /// Print a Markdown table at the end
     #[arg(long)]
     markdown: bool,
+
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Default)]
+struct Results {
+    scenarios: Vec<ScenarioResult>,
+    restarts: Vec<serde_json::Value>,
 }
 
 pub(crate) async fn run_etcd(args: &EtcdArgs) -> Result<()> {
-    println!(
+    args.output.progress(format!(
         "kontiki {}, {} build\n",
         env!("CARGO_PKG_VERSION"),
-        build_profile()
-    );
-    if build_profile() != "dist" {
+        BuildInfo::current().profile
+    ));
+    if BuildInfo::current().profile != "dist" {
         eprintln!(
             "note: released binaries are faster than this build; `make dist` builds one at \
              target/dist/kontiki\n"
@@ -150,7 +160,7 @@ pub(crate) async fn run_etcd(args: &EtcdArgs) -> Result<()> {
     }
     let scenarios = selected_scenarios(args)?;
     let mut targets = start_targets(args).await?;
-    let mut results = Vec::new();
+    let mut results = Results::default();
     let result = measure(args, &scenarios, &mut targets, &mut results).await;
     // Report the completed scenarios even if a later one failed.
     let reported = write_reports(args, &targets, &results).await;
@@ -226,7 +236,7 @@ async fn measure(
     args: &EtcdArgs,
     scenarios: &[Scenario],
     targets: &mut [Target],
-    results: &mut Vec<ScenarioResult>,
+    results: &mut Results,
 ) -> Result<()> {
     let repeat = args.repeat.unwrap_or(if args.quick { 1 } else { 3 });
     let options = Options {
@@ -242,7 +252,8 @@ async fn measure(
             for target in &mut *targets {
                 bar.set_message(format!("{scenario} on {}", target.name));
                 let report = restart::run(target, &options, *scenario).await?;
-                bar.suspend(|| println!("{report}"));
+                bar.suspend(|| args.output.progress(&report));
+                results.restarts.push(report.to_json());
             }
             continue;
         }
@@ -275,24 +286,21 @@ async fn measure(
             scenario: *scenario,
             runs,
         };
-        bar.suspend(|| println!("{}", scenario_result.to_text()));
-        results.push(scenario_result);
+        bar.suspend(|| args.output.progress(scenario_result.to_text()));
+        results.scenarios.push(scenario_result);
     }
     bar.finish_and_clear();
     Ok(())
 }
 
-async fn write_reports(
-    args: &EtcdArgs,
-    targets: &[Target],
-    results: &[ScenarioResult],
-) -> Result<()> {
+async fn write_reports(args: &EtcdArgs, targets: &[Target], results: &Results) -> Result<()> {
     if args.markdown {
-        println!("{}", report::render_markdown(results));
+        args.output
+            .progress(report::render_markdown(&results.scenarios));
     }
-    let Some(file) = &args.json else {
+    if args.json.is_none() && !args.output.is_json() {
         return Ok(());
-    };
+    }
     let mut stores = Vec::new();
     for target in targets {
         let version = target
@@ -306,14 +314,19 @@ async fn write_reports(
     }
     let setup = json!({
         "stores": stores,
-        "build": build_profile(),
+        "build": BuildInfo::current().profile,
         "seconds": args.duration.as_secs_f64(),
         "connections": args.connections,
         "keys": args.keys,
         "to": if args.spread { "all members" } else { "the leader" },
         "processors": std::thread::available_parallelism().map_or(0, usize::from),
     });
-    write_json(file, &report::render_json(&setup, results))
+    let mut report = report::render_json(&setup, &results.scenarios);
+    report["restarts"] = json!(results.restarts);
+    args.output.finish(&report)?;
+    args.json
+        .iter()
+        .try_for_each(|file| write_json(file, &report))
 }
 
 fn write_json(file: &Path, value: &serde_json::Value) -> Result<()> {

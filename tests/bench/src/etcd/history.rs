@@ -13,9 +13,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::etcd::etcdserverpb as pb;
 use pb::kv_client::KvClient;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 
@@ -101,6 +103,9 @@ pub(crate) struct HistoryArgs {
     /// Parent of the temporary directory, which selects the disk to measure
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// The revisions and sizes of a store at one point in time.
@@ -238,8 +243,8 @@ pub(crate) async fn run(args: &HistoryArgs) -> Result<()> {
     target.start_members().await?;
     let report = measure(args, &target).await;
     target.stop().await?;
-    println!("{}", report?);
-    Ok(())
+    let report = report?;
+    args.output.print(&report.to_json(), || report.to_string())
 }
 
 async fn measure(args: &HistoryArgs, target: &Target) -> Result<Report> {
@@ -366,6 +371,34 @@ fn size_ratio(bytes: u64, live_bytes: u64) -> f64 {
 }
 
 impl Report {
+    fn to_json(&self) -> Value {
+        let sizes = |state: &StoreMetrics, live_bytes: u64| {
+            json!({
+                "readable_bytes": live_bytes,
+                "db_bytes": state.db_bytes,
+                "disk_bytes": state.disk_bytes,
+            })
+        };
+        let windows = self.windows.iter().map(|window| {
+            json!({
+                "compacting": window.is_compacting,
+                "per_second": per_second(&window.sample),
+                "p50_ms": to_millis(window.sample.p50),
+                "p99_ms": to_millis(window.sample.p99),
+                "p999_ms": to_millis(window.sample.p999),
+                "disk_bytes": window.disk_bytes,
+            })
+        });
+        json!({
+            "puts": self.puts,
+            "seconds": self.elapsed.as_secs_f64(),
+            "after_load": sizes(&self.after_load, self.live_after_load),
+            "after_compaction": sizes(&self.after_compaction, self.live_after_compaction),
+            "reclaim_seconds": self.reclaim_time.as_secs_f64(),
+            "windows": Value::from_iter(windows),
+        })
+    }
+
     /// Summarizes the windows with or without compaction. Returns their count, the medians of puts
     /// per second, p50, p99 and p99.9, and the worst p99.
     fn window_medians(&self, is_compacting: bool) -> Option<(usize, [f64; 4], f64)> {

@@ -9,12 +9,14 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use clap::Args;
 use kontiki_base::env::Env as _;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::raft::node::InitialMember;
 use kontiki_store::snapshot::Progress;
 use kontiki_store::snapshot::generate::generate;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::clients::Dataset;
@@ -111,6 +113,9 @@ pub(crate) struct LargeArgs {
     /// Parent of the temporary directories, which selects the disk to measure
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// The measurements of one store.
@@ -136,19 +141,20 @@ pub(crate) async fn run(args: &LargeArgs) -> Result<()> {
     let mut results = Vec::new();
     for megabytes in [args.small, args.large] {
         let result = benchmark_store(args, &parent_dir, megabytes).await?;
-        println!("{result}");
+        args.output.progress(&result);
         results.push(result);
     }
     for (index, (label, _)) in LOADS.iter().enumerate() {
         let [small, large] = &results[..] else {
             bail!("expected results for exactly two stores")
         };
-        println!(
+        args.output.progress(format!(
             "{label}, large / small: {:.2}",
             per_second(&large.samples[index]) / per_second(&small.samples[index])
-        );
+        ));
     }
-    Ok(())
+    args.output
+        .finish(&Value::from_iter(results.iter().map(StoreResult::to_json)))
 }
 
 /// Fails unless the disk has space for `bytes` of data plus the store's overhead.
@@ -309,6 +315,29 @@ const DEFAULT_CLUSTER_TOKEN: &str = "etcd-cluster";
 #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
 fn per_second(sample: &Sample) -> f64 {
     sample.completed as f64 / sample.seconds
+}
+
+impl StoreResult {
+    fn to_json(&self) -> Value {
+        let workloads = LOADS.iter().zip(&self.samples).map(|((label, _), sample)| {
+            json!({
+                "workload": label,
+                "per_second": per_second(sample),
+                "p50_ms": sample.p50 as f64 / 1e6,
+                "p99_ms": sample.p99 as f64 / 1e6,
+            })
+        });
+        json!({
+            "megabytes": self.megabytes,
+            "keys": self.keys,
+            "disk_bytes": self.disk_bytes,
+            "resident_bytes": self.resident_bytes,
+            "generate_seconds": self.generate_time.as_secs_f64(),
+            "start_seconds": self.start_time.as_secs_f64(),
+            "restart_seconds": self.restart_time.as_secs_f64(),
+            "workloads": Value::from_iter(workloads),
+        })
+    }
 }
 
 impl fmt::Display for StoreResult {

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::Result;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::runner::{self, Options};
@@ -46,6 +47,21 @@ pub(crate) async fn run(
         restart_time,
         after,
     })
+}
+
+impl Report {
+    pub(crate) fn to_json(&self) -> Value {
+        json!({
+            "store": self.store,
+            "keys": self.keys,
+            "value_bytes": self.value_bytes,
+            "fill_seconds": self.fill_time.as_secs_f64(),
+            "written_bytes": self.before.written_bytes,
+            "resident_bytes_before": self.before.resident_bytes,
+            "restart_seconds": self.restart_time.as_secs_f64(),
+            "resident_bytes_after": self.after.resident_bytes,
+        })
+    }
 }
 
 impl fmt::Display for Report {

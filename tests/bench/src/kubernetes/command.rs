@@ -7,9 +7,10 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum as _};
 use indicatif::ProgressBar;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
 use kontiki_machinery::duration_flags::parse_interval;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::load::{LoadArgs, Workload};
 use super::protocols;
@@ -68,6 +69,9 @@ pub(crate) struct KubeBenchArgs {
     /// Do not delete the pods afterwards
     #[arg(long, conflicts_with = "StartArgs")]
     keep: bool,
+
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub(crate) async fn run(args: &KubeBenchArgs) -> Result<()> {
@@ -124,9 +128,9 @@ async fn compare(args: &KubeBenchArgs, clients: Vec<(KubeClient, Option<u32>)>) 
 
 async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
     let mut memory = vec![("before", resident_megabytes(targets).await?)];
-    println!(
+    args.output.progress(
         "| workload | per second | p50, ms | p99, ms | CPU, µs per operation |\n\
-         |---|---|---|---|---|"
+         |---|---|---|---|---|",
     );
     let runs_by_default = |workload: Workload| {
         workload == Workload::Create || (args.run.is_empty() && workload.is_default())
@@ -136,6 +140,7 @@ async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
     let selected = Workload::value_variants().iter().filter(is_selected);
     let (protocol_workloads, workloads): (Vec<Workload>, Vec<_>) =
         selected.partition(|workload| workload.compares_protocols());
+    let mut results = Vec::new();
     for workload in workloads {
         let name = workload.name();
         let progress = ProgressBar::new(u64::from(args.size.repeat) * targets.len() as u64);
@@ -157,15 +162,21 @@ async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
                 .unwrap_or_default()
                 .median
         };
-        let cells = [0, 1, 2, 3].map(|column| {
-            format_cell(
-                &rounds
-                    .iter()
-                    .map(|rounds| median(rounds, column))
-                    .collect::<Vec<_>>(),
-            )
+        // Each column has one value for each server.
+        let columns: [Vec<f64>; 4] = std::array::from_fn(|column| {
+            rounds.iter().map(|rounds| median(rounds, column)).collect()
         });
-        println!("| {name} | {} |", cells.join(" | "));
+        let [per_second, p50_ms, p99_ms, cpu_us] = &columns;
+        results.push(json!({
+            "workload": name,
+            "per_second": per_second,
+            "p50_ms": p50_ms,
+            "p99_ms": p99_ms,
+            "cpu_us": cpu_us,
+        }));
+        let cells = columns.map(|values| format_cell(&values));
+        args.output
+            .progress(format!("| {name} | {} |", cells.join(" | ")));
         if workload == Workload::Create {
             memory.push(("with the pods", resident_megabytes(targets).await?));
         }
@@ -186,11 +197,24 @@ async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
         tokio::time::sleep(idle).await;
         memory.push(("after idling", resident_megabytes(targets).await?));
     }
-    println!();
-    memory
-        .iter()
-        .for_each(|(label, megabytes)| println!("memory {label}, MB: {}", format_cell(megabytes)));
-    protocols::compare(targets, args.size, &protocol_workloads, &args.fields).await
+    let output = args.output;
+    output.progress("");
+    for (label, megabytes) in &memory {
+        output.progress(format!("memory {label}, MB: {}", format_cell(megabytes)));
+    }
+    let protocols = protocols::compare(
+        targets,
+        args.size,
+        &protocol_workloads,
+        &args.fields,
+        output,
+    )
+    .await?;
+    output.finish(&json!({
+        "workloads": results,
+        "memory_mb": Value::from_iter(memory),
+        "protocols": protocols,
+    }))
 }
 
 async fn resident_megabytes(targets: &[TargetServer]) -> Result<Vec<f64>> {

@@ -8,10 +8,11 @@ use anyhow::{Context as _, Result};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::rest::Method;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::load::{ACCEPT_JSON, LoadArgs, PodLoad, WATCH_CHANGES_PER_ROUND, Workload};
@@ -30,6 +31,8 @@ struct Candidate<'a> {
     server: &'a TargetServer,
     pods: PodLoad<'a>,
     protocol: Protocol,
+    /// `measured` or `compared`.
+    role: &'static str,
     /// The first cells of the row.
     label: String,
     client: PodClient<'a>,
@@ -43,33 +46,35 @@ struct Round {
     client_cpu_us: f64,
 }
 
-/// Runs the workloads and prints their tables. Ratios are relative to REST with JSON on the first
-/// server.
+/// Runs the workloads, prints their tables and returns the rows. Ratios are relative to REST with
+/// JSON on the first server.
 pub(super) async fn compare(
     servers: &[TargetServer],
     size: LoadArgs,
     workloads: &[Workload],
     fields: &[String],
-) -> Result<()> {
+    output: OutputArgs,
+) -> Result<Vec<Value>> {
+    let mut rows = Vec::new();
     if workloads.is_empty() {
-        return Ok(());
+        return Ok(rows);
     }
     let candidates = connect(servers, size).await?;
     let mut timed = workloads.to_vec();
     timed.retain(|workload| *workload != Workload::ListSize);
     if !timed.is_empty() {
-        println!(
+        output.progress(
             "\n| workload | server | protocol | per second | server CPU, µs | client CPU, µs | \
-             per CPU-second | ratio |\n|---|---|---|---|---|---|---|---|"
+             per CPU-second | ratio |\n|---|---|---|---|---|---|---|---|",
         );
     }
     for workload in timed {
-        print_rates(&candidates, workload, size.repeat).await?;
+        rows.extend(print_rates(&candidates, workload, size.repeat, output).await?);
     }
     if workloads.contains(&Workload::ListSize) {
-        print_list_sizes(&candidates, fields).await?;
+        rows.extend(print_list_sizes(&candidates, fields, output).await?);
     }
-    Ok(())
+    Ok(rows)
 }
 
 async fn connect(servers: &[TargetServer], size: LoadArgs) -> Result<Vec<Candidate<'_>>> {
@@ -85,6 +90,7 @@ async fn connect(servers: &[TargetServer], size: LoadArgs) -> Result<Vec<Candida
                 server,
                 pods,
                 protocol,
+                role,
                 label: format!("{role} | {}", protocol.name()),
                 client,
             });
@@ -93,7 +99,12 @@ async fn connect(servers: &[TargetServer], size: LoadArgs) -> Result<Vec<Candida
     Ok(candidates)
 }
 
-async fn print_rates(candidates: &[Candidate<'_>], workload: Workload, repeat: u32) -> Result<()> {
+async fn print_rates(
+    candidates: &[Candidate<'_>],
+    workload: Workload,
+    repeat: u32,
+    output: OutputArgs,
+) -> Result<Vec<Value>> {
     let name = workload.name();
     let progress = ProgressBar::new(u64::from(repeat) * candidates.len() as u64);
     let mut rounds: Vec<Vec<Round>> = candidates.iter().map(|_| Vec::new()).collect();
@@ -113,42 +124,65 @@ async fn print_rates(candidates: &[Candidate<'_>], workload: Workload, repeat: u
         summary.unwrap_or_default().median
     };
     let per_cpu_second = |r: &Round| r.count * 1e6 / (r.server_cpu_us + r.client_cpu_us);
+    let mut rows = Vec::new();
     let baseline = median(&rounds[0], per_cpu_second);
     for (candidate, rounds) in candidates.iter().zip(&rounds) {
         let efficiency = median(rounds, per_cpu_second);
-        println!(
-            "| {name} | {} | {:.0} | {:.1} | {:.1} | {efficiency:.0} | {:.2} |",
+        let per_second = median(rounds, |r| r.count / r.elapsed.as_secs_f64());
+        let server_cpu_us = median(rounds, |r| r.server_cpu_us / r.count);
+        let client_cpu_us = median(rounds, |r| r.client_cpu_us / r.count);
+        rows.push(json!({
+            "workload": name,
+            "server": candidate.role,
+            "protocol": candidate.protocol.name(),
+            "per_second": per_second,
+            "server_cpu_us": server_cpu_us,
+            "client_cpu_us": client_cpu_us,
+            "per_cpu_second": efficiency,
+        }));
+        output.progress(format!(
+            "| {name} | {} | {per_second:.0} | {server_cpu_us:.1} | {client_cpu_us:.1} | \
+             {efficiency:.0} | {:.2} |",
             candidate.label,
-            median(rounds, |r| r.count / r.elapsed.as_secs_f64()),
-            median(rounds, |r| r.server_cpu_us / r.count),
-            median(rounds, |r| r.client_cpu_us / r.count),
             efficiency / baseline,
-        );
+        ));
     }
-    Ok(())
+    Ok(rows)
 }
 
-async fn print_list_sizes(candidates: &[Candidate<'_>], mask: &[String]) -> Result<()> {
-    println!(
-        "\n| workload | server | protocol | fields | bytes | ratio |\n|---|---|---|---|---|---|"
+async fn print_list_sizes(
+    candidates: &[Candidate<'_>],
+    mask: &[String],
+    output: OutputArgs,
+) -> Result<Vec<Value>> {
+    output.progress(
+        "\n| workload | server | protocol | fields | bytes | ratio |\n|---|---|---|---|---|---|",
     );
+    let mut rows = Vec::new();
     let mut baseline = None;
     for candidate in candidates {
         let mask = (candidate.protocol == Protocol::Grpc).then_some(mask);
         for fields in [&[][..]].into_iter().chain(mask) {
             let bytes = candidate.client.list_bytes(fields).await?;
             let ratio = bytes as f64 / *baseline.get_or_insert(bytes) as f64;
+            rows.push(json!({
+                "workload": "list-size",
+                "server": candidate.role,
+                "protocol": candidate.protocol.name(),
+                "fields": fields,
+                "bytes": bytes,
+            }));
             let fields = match fields {
                 [] => "all".into(),
                 _ => fields.join(","),
             };
-            println!(
+            output.progress(format!(
                 "| list-size | {} | {fields} | {bytes} | {ratio:.3} |",
                 candidate.label
-            );
+            ));
         }
     }
-    Ok(())
+    Ok(rows)
 }
 
 fn own_cpu_us() -> Result<f64> {

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressIterator as _;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
 use kontiki_cluster::host::address;
 use serde_json::{Value, json};
@@ -15,6 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::target::create_namespace;
 use crate::stats::Histogram;
 
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -51,6 +53,9 @@ pub(crate) struct ServicesArgs {
         value_parser = clap::value_parser!(u32).range(1..)
     )]
     changes: u32,
+
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub(crate) async fn run(args: &ServicesArgs) -> Result<()> {
@@ -77,9 +82,7 @@ pub(crate) async fn run(args: &ServicesArgs) -> Result<()> {
         TcpListener::bind((local_ip, 0)).await?,
     ];
     let backends = [listeners[0].local_addr()?, listeners[1].local_addr()?];
-    let namespace = kube
-        .create_namespace(args.kube.namespace.as_deref())
-        .await?;
+    let namespace = create_namespace(&kube, args.kube.namespace.as_deref()).await?;
     let outcome = tokio::select! {
         outcome = measure(args, &kube, &namespace, &nodes, backends) => outcome,
         (result, ..) = futures::future::select_all(
@@ -146,12 +149,12 @@ async fn measure(
     let node_port = serde_json::from_value(probe["spec"]["ports"][0]["nodePort"].clone())?;
     let write_time = start.elapsed();
     wait_until_routed(nodes, node_port, backends[0]).await?;
-    println!(
-        "{} Services: written after {write_time:.1?}, on all {} nodes after {:.1?}",
+    let route_time = start.elapsed();
+    args.output.progress(format!(
+        "{} Services: written after {write_time:.1?}, on all {} nodes after {route_time:.1?}",
         args.services,
         nodes.len(),
-        start.elapsed()
-    );
+    ));
     let mut latency = Histogram::default();
     for (_, backend) in (0..args.changes)
         .progress()
@@ -169,11 +172,19 @@ async fn measure(
         latency.record(u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX));
     }
     let [p50, p99] = [0.5, 0.99].map(|fraction| Duration::from_nanos(latency.quantile(fraction)));
-    println!(
+    args.output.progress(format!(
         "endpoint change propagated to all nodes, {} times: p50 {p50:.0?}, p99 {p99:.0?}",
         args.changes
-    );
-    Ok(())
+    ));
+    args.output.finish(&json!({
+        "services": args.services,
+        "nodes": nodes.len(),
+        "written_seconds": write_time.as_secs_f64(),
+        "routed_seconds": route_time.as_secs_f64(),
+        "changes": args.changes,
+        "p50_ms": p50.as_secs_f64() * 1e3,
+        "p99_ms": p99.as_secs_f64() * 1e3,
+    }))
 }
 
 /// Replies to each connection with the listener's port number, which identifies the backend.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
+use kontiki_cluster::cli::{OutputArgs, json_alias};
 use kontiki_cluster::client::rest::KubeArgs;
 use nix::sys::resource::{Resource, getrlimit};
 
@@ -21,6 +22,7 @@ const SPARE_CONNECTIONS: u64 = 20;
 
 /// Arguments of `kontiki bench cluster`.
 #[derive(Debug, Args)]
+#[command(arg = json_alias())]
 pub(crate) struct ClusterArgs {
     /// Kubeconfig of the cluster to measure. Its user must be an administrator [default: as for
     /// kubectl]
@@ -51,9 +53,8 @@ pub(crate) struct ClusterArgs {
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
 
-    /// Print the results and all samples as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub(crate) async fn run(args: &ClusterArgs) -> Result<()> {
@@ -69,11 +70,7 @@ pub(crate) async fn run(args: &ClusterArgs) -> Result<()> {
     } else {
         measure_existing(args).await?
     };
-    if args.json {
-        println!("{}", serde_json::to_string(&reports)?);
-    } else {
-        println!("{}", report::table(&reports));
-    }
+    args.output.print(&reports, || report::table(&reports))?;
     if let Some((mut file, report)) = chart_file.zip(reports.first()) {
         file.set_len(0)
             .and_then(|()| file.write_all(report.chart().as_bytes()))
