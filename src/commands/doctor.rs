@@ -22,11 +22,12 @@ pub(crate) async fn run(args: &DoctorArgs) -> Result<bool> {
         .map(|(settings, path)| parse::agent_args(settings, path))
         .transpose()?;
     let findings = command::run(args, server.as_deref(), agent.as_deref()).await?;
-    if args.json {
-        println!("{}", serde_json::to_string_pretty(&findings)?);
-    } else {
-        findings.iter().for_each(|finding| println!("{finding}"));
-    }
+    args.output.print(&findings, || {
+        findings
+            .iter()
+            .map(|finding| format!("{finding}\n"))
+            .collect()
+    })?;
     Ok(findings
         .iter()
         .all(|finding| finding.severity != Severity::Problem))

@@ -7,6 +7,7 @@ use clap::Args;
 use kontiki_node::Capacity;
 use kontiki_node::cgroups::CgroupDriver;
 
+use super::heading;
 use super::node_policy::NodePolicyArgs;
 use super::tls::TlsArgs;
 
@@ -30,34 +31,35 @@ pub struct AgentArgs {
 
     /// Directory for container logs. Symlinks for log collectors are created in the sibling
     /// directory `containers`
-    #[arg(long, value_name = "DIR", default_value = "/var/log/pods")]
+    #[arg(long, value_name = "DIR", default_value = "/var/log/pods", help_heading = heading::PODS)]
     pub pod_logs_dir: PathBuf,
 
     /// Address to listen on for the kubelet API, which servers use for logs and exec
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:10250")]
+    #[arg(help_heading = heading::NETWORK)]
     pub listen: SocketAddr,
 
     /// IP address of this node. For dual stack, one address of each IP family [default: the local
     /// address of the route to the servers, and another one of the same interface]
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = heading::NETWORK)]
     pub(crate) node_ip: Vec<std::net::IpAddr>,
 
     /// Socket of a CRI v1 container runtime. Without it, `kontiki agent` simulates pods and
     /// `kontiki agent install` looks for a runtime
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", help_heading = heading::RUNTIME)]
     pub cri_socket: Option<PathBuf>,
 
     /// Parent cgroup of all pods
-    #[arg(long, value_name = "PATH", default_value = "/kubepods")]
+    #[arg(long, value_name = "PATH", default_value = "/kubepods", help_heading = heading::RUNTIME)]
     pub cgroup_parent: String,
 
     /// cgroup driver: cgroupfs or systemd [default: the container runtime's driver]
-    #[arg(long, value_name = "DRIVER")]
+    #[arg(long, value_name = "DRIVER", help_heading = heading::RUNTIME)]
     pub cgroup_driver: Option<CgroupDriver>,
 
     /// IP address of cluster DNS, which is given to pods and which the agent serves on its own
     /// node. With `none`, pods use the node's name servers [default: the cluster's]
-    #[arg(long, value_name = "IP")]
+    #[arg(long, value_name = "IP", help_heading = heading::NETWORK)]
     pub cluster_dns: Option<ClusterDns>,
 
     #[command(flatten)]
@@ -65,17 +67,17 @@ pub struct AgentArgs {
 
     /// Do not serve DNS on the --cluster-dns address. Use this with another DNS server, such as one
     /// that runs in pods behind a Service
-    #[arg(long)]
+    #[arg(long, help_heading = heading::NETWORK)]
     pub other_dns: bool,
 
     /// Do not implement Services and network policies. Use this with another program that does,
     /// such as a network plugin
-    #[arg(long)]
+    #[arg(long, help_heading = heading::NETWORK)]
     pub other_proxy: bool,
 
     /// Unsafe sysctls that pods may set in addition to the safe ones, such as
     /// net.core.somaxconn,kernel.msg*
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = heading::PODS)]
     pub allowed_unsafe_sysctls: Vec<String>,
 
     /// Millicores and bytes of memory of a simulated node. For `kontiki up --from`

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use kontiki_apiserver::HistorySettings;
 use kontiki_control::quantity;
-use kontiki_machinery::duration_flags::parse_interval;
+use kontiki_machinery::duration_flags::{parse_duration, parse_interval};
 
 const HEADING: &str = "Object history";
 const MIN_BYTES: u64 = 1 << 20;
@@ -19,7 +19,7 @@ const DEFAULT_DISK_PERCENT: u64 = 1;
 pub struct HistoryArgs {
     /// How long changes are kept for `kontiki history` and `kontiki undo`. 0 turns the history off
     /// and deletes it. Give all servers the same value
-    #[arg(long, value_name = "TIME", default_value = "1d", help_heading = HEADING)]
+    #[arg(long, value_name = "DURATION", default_value = "1d", help_heading = HEADING)]
     #[arg(value_parser = parse_retention)]
     history_retention: Duration,
 
@@ -29,10 +29,10 @@ pub struct HistoryArgs {
     history_max_size: Option<u64>,
 }
 
-/// Parses an interval such as `12h` or `7d`, or `0`.
+/// Parses an interval such as `12h` or `7d`, or zero.
 pub(super) fn parse_retention(text: &str) -> Result<Duration> {
-    match text {
-        "0" | "0s" => Ok(Duration::ZERO),
+    match parse_duration(text)? {
+        Duration::ZERO => Ok(Duration::ZERO),
         _ => Ok(parse_interval(text)?),
     }
 }

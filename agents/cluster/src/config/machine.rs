@@ -7,9 +7,11 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::Args;
 
-use kontiki_machinery::duration_flags::parse_interval;
+use kontiki_machinery::duration_flags::{parse_interval, parse_secs};
 
 use crate::backup::target::BackupSettings;
+
+use super::heading;
 
 /// The default directory for backups, in the data directory.
 const BACKUP_DIR: &str = "backups";
@@ -25,11 +27,13 @@ pub struct MachineArgs {
     /// Additional DNS names and IP addresses for the API server's certificate, such as a load
     /// balancer's. Installed servers only
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_san)]
+    #[arg(help_heading = heading::CERTIFICATES)]
     pub tls_san: Vec<String>,
 
     /// Lifetime of the certificates that this server signs. They are renewed after a third of it.
     /// Installed servers only [default: 7d]
-    #[arg(long, value_name = "INTERVAL", value_parser = parse_lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
+    #[arg(help_heading = heading::CERTIFICATES)]
     pub(crate) certificate_lifetime: Option<i64>,
 
     /// Run as a witness, which votes and stores all data but runs no API server or controllers.
@@ -38,31 +42,34 @@ pub struct MachineArgs {
     pub witness: bool,
 
     /// Time to keep serving after SIGTERM, with /readyz failing, while clients move to other
-    /// servers [default: 3 for an installed server with other servers, otherwise 0]
-    #[arg(long, value_name = "SECONDS")]
+    /// servers [default: 3s for an installed server with other servers, otherwise 0]
+    #[arg(long, value_name = "DURATION", value_parser = parse_secs::<u16>)]
+    #[arg(help_heading = heading::API)]
     pub shutdown_delay: Option<u16>,
 
     /// Save snapshots periodically [default: true for an installed server that is not a witness,
     /// and with --backup-to]
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL", help_heading = heading::BACKUPS)]
     pub(crate) backups: Option<bool>,
 
     /// Directory or s3://BUCKET/PREFIX for the snapshots. S3 access is configured with the AWS_*
     /// environment variables [default: `backups` in the data directory]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = heading::BACKUPS)]
     pub(crate) backup_to: Option<PathBuf>,
 
     /// Save a snapshot when the newest one in --backup-to is older than this [default: 1h]
-    #[arg(long, value_name = "INTERVAL", value_parser = parse_interval)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
+    #[arg(help_heading = heading::BACKUPS)]
     pub(crate) backup_every: Option<Duration>,
 
     /// Number of snapshots to keep. Older ones are deleted [default: 48 with --backup-to, otherwise
     /// 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(help_heading = heading::BACKUPS)]
     pub(crate) backup_keep: Option<u32>,
 
     /// Also ship every change to the backup location, for a restore to any second [default: true]
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL", help_heading = heading::BACKUPS)]
     pub(crate) backup_changes: Option<bool>,
 }
 

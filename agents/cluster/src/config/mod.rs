@@ -13,6 +13,7 @@
 //! - `kubelet`: the agent's other flags that the kubelet also has; part of `node_policy`.
 //! - `network`: the cluster's CIDRs and domain, and a node's pod network and DNS.
 //! - `tls`: the certificate flags that both have.
+//! - `heading`: the headings in `--help`.
 //! - `file`: reads and writes `config.yaml`.
 //! - `check`: checks the files that a server's flags name.
 //! - `memory`: the value of `--memory`.
@@ -24,6 +25,7 @@ mod authorization;
 pub mod check;
 pub mod file;
 mod hardening;
+pub(crate) mod heading;
 mod history;
 mod kubelet;
 pub mod machine;

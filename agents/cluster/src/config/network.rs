@@ -13,6 +13,8 @@ use kontiki_machinery::cidr::{self, IpFamily, IpNet};
 use kontiki_node::NetworkConfig;
 use kontiki_node::network::MIN_IPV6_MTU;
 
+use super::heading;
+
 /// The pod and Service ranges of a cluster that is created without flags on a machine that has only
 /// IPv6.
 const IPV6_DEFAULT_RANGES: [IpNet; 2] = [
@@ -32,32 +34,34 @@ pub struct NetworkArgs {
     /// CIDR of pod addresses. For dual stack, one CIDR of each IP family, the primary family first
     /// [default: 10.244.0.0/16]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_cidr)]
+    #[arg(help_heading = heading::NETWORK)]
     pub cluster_cidr: Vec<IpNet>,
 
     /// CIDR of Service addresses, with the same IP families as --cluster-cidr [default:
     /// 10.96.0.0/16]
     #[arg(long, visible_alias = "service-cidr", value_name = "LIST", value_delimiter = ',', value_parser = parse_cidr)]
+    #[arg(help_heading = heading::NETWORK)]
     pub service_cluster_ip_range: Vec<IpNet>,
 
     /// Prefix length of each node's IPv4 pod CIDR [default: 24]
-    #[arg(long, value_name = "BITS")]
+    #[arg(long, value_name = "BITS", help_heading = heading::NETWORK)]
     pub node_cidr_mask_size_ipv4: Option<u8>,
 
     /// Prefix length of each node's IPv6 pod CIDR [default: 64]
-    #[arg(long, value_name = "BITS")]
+    #[arg(long, value_name = "BITS", help_heading = heading::NETWORK)]
     pub node_cidr_mask_size_ipv6: Option<u8>,
 
     /// Suffix of all cluster DNS names [default: cluster.local]
-    #[arg(long, value_name = "DOMAIN")]
+    #[arg(long, value_name = "DOMAIN", help_heading = heading::NETWORK)]
     pub cluster_domain: Option<String>,
 
     /// Address of cluster DNS [default: the tenth address of the first Service CIDR]
-    #[arg(long, value_name = "IP")]
+    #[arg(long, value_name = "IP", help_heading = heading::NETWORK)]
     pub cluster_dns: Option<IpAddr>,
 
     /// How pods reach other nodes, unless a node has its own setting: host-gw (plain routes),
     /// vxlan, auto (VXLAN only across routers), or none (another CNI plugin) [default: auto]
-    #[arg(long, visible_alias = "cni", value_name = "BACKEND")]
+    #[arg(long, visible_alias = "cni", value_name = "BACKEND", help_heading = heading::NETWORK)]
     pub pod_network_backend: Option<Backend>,
 }
 
@@ -158,27 +162,29 @@ impl NetworkArgs {
 pub(crate) struct NodeNetworkArgs {
     /// How pods reach other nodes: host-gw (plain routes), vxlan, auto (VXLAN only across routers),
     /// or none, which leaves CNI files and routes to another CNI plugin [default: the cluster's]
-    #[arg(long, visible_alias = "cni", value_name = "BACKEND")]
+    #[arg(long, visible_alias = "cni", value_name = "BACKEND", help_heading = heading::NETWORK)]
     pub(crate) pod_network_backend: Option<Backend>,
 
     /// MTU of new pods [default: that of the node's interface, less the VXLAN headers unless the
     /// backend is host-gw]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65_535))]
+    #[arg(help_heading = heading::NETWORK)]
     pod_mtu: Option<u32>,
 
     /// Forward the DNS queries for a domain to its own server, such as corp.example=10.0.0.53 or
     /// consul=127.0.0.1:8600. Repeat a domain to give it several servers
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_stub_domain)]
+    #[arg(help_heading = heading::NETWORK)]
     dns_stub_domains: Vec<(String, SocketAddr)>,
 
     /// Resolver configuration that pods inherit and to which cluster DNS forwards [default:
     /// /etc/resolv.conf, or systemd-resolved's upstream servers]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = heading::NETWORK)]
     resolv_conf: Option<PathBuf>,
 
     /// Address on which the Service proxy serves kube-proxy's metrics, without authentication
     /// [default: 127.0.0.1:10249]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", help_heading = heading::NETWORK)]
     pub(crate) proxy_metrics_bind_address: Option<SocketAddr>,
 }
 

@@ -8,11 +8,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use kontiki_control::quantity;
 use kontiki_control::scheduler::resources::Resources;
+use kontiki_machinery::duration_flags::parse_secs;
 use kontiki_node::NodePolicy;
 use kontiki_node::eviction::policy::{
     BySignal, EvictionPolicy, ImageGcPolicy, Period, ThresholdValue,
 };
 
+use super::heading;
 use super::history::parse_retention;
 use super::kubelet::KubeletArgs;
 pub use super::kubelet::images::load_registries;
@@ -45,7 +47,7 @@ pub struct NodePolicyArgs {
     kubelet: KubeletArgs,
 
     /// Directory or file with static pod manifests [default: `manifests` in the data directory]
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", help_heading = heading::PODS)]
     pod_manifest_path: Option<PathBuf>,
 
     /// Resources to reserve for the system and subtract from the node's allocatable, such as
@@ -57,6 +59,7 @@ pub struct NodePolicyArgs {
         value_delimiter = ',',
         value_parser = parse_reserved
     )]
+    #[arg(help_heading = heading::EVICTION)]
     system_reserved: Vec<Resources>,
 
     /// Thresholds at which pods are evicted immediately, one at a time. An empty value disables
@@ -67,38 +70,45 @@ pub struct NodePolicyArgs {
         env = EVICTION_HARD_ENV,
         default_value = DEFAULT_EVICTION_HARD
     )]
+    #[arg(help_heading = heading::EVICTION)]
     eviction_hard: BySignal<ThresholdValue>,
 
     /// Thresholds at which pods are evicted after a grace period, such as memory.available<1Gi
     #[arg(long, value_name = "LIST", env = "KONTIKI_EVICTION_SOFT")]
+    #[arg(help_heading = heading::EVICTION)]
     eviction_soft: Option<BySignal<ThresholdValue>>,
 
     /// Grace period for each soft eviction threshold, such as memory.available=1m30s
     #[arg(long, value_name = "LIST", env = "KONTIKI_EVICTION_SOFT_GRACE_PERIOD")]
+    #[arg(help_heading = heading::EVICTION)]
     eviction_soft_grace_period: Option<BySignal<Period>>,
 
     /// Maximum termination grace period of a pod in a soft eviction. If negative, the pod's own
     /// grace period applies
     #[arg(
         long,
-        value_name = "SECONDS",
+        value_name = "DURATION",
         env = "KONTIKI_EVICTION_MAX_POD_GRACE_PERIOD",
-        default_value_t = 0,
+        default_value = "0s",
+        value_parser = parse_max_grace_period,
         allow_negative_numbers = true
     )]
+    #[arg(help_heading = heading::EVICTION)]
     eviction_max_pod_grace_period: i64,
 
     /// Amount to free beyond the threshold before eviction stops, such as nodefs.available=1Gi
     #[arg(long, value_name = "LIST", env = "KONTIKI_EVICTION_MINIMUM_RECLAIM")]
+    #[arg(help_heading = heading::EVICTION)]
     eviction_minimum_reclaim: Option<BySignal<ThresholdValue>>,
 
     /// How long a pressure condition stays set after the pressure has ended
     #[arg(
         long,
-        value_name = "TIME",
+        value_name = "DURATION",
         env = "KONTIKI_EVICTION_PRESSURE_TRANSITION_PERIOD",
         default_value = "5m"
     )]
+    #[arg(help_heading = heading::EVICTION)]
     eviction_pressure_transition_period: Period,
 
     /// Usage of the image file system at which unused images are removed. 100 disables image
@@ -110,6 +120,7 @@ pub struct NodePolicyArgs {
         default_value_t = 85,
         value_parser = clap::value_parser!(u8).range(..=100)
     )]
+    #[arg(help_heading = heading::IMAGES)]
     image_gc_high_threshold: u8,
 
     /// Usage of the image file system at which image garbage collection stops
@@ -119,25 +130,28 @@ pub struct NodePolicyArgs {
         env = "KONTIKI_IMAGE_GC_LOW_THRESHOLD",
         default_value_t = 80
     )]
+    #[arg(help_heading = heading::IMAGES)]
     image_gc_low_threshold: u8,
 
     /// Minimum time since an image's last use before it can be removed. Under disk pressure, it
     /// counts from when the image was first seen
     #[arg(
         long,
-        value_name = "TIME",
+        value_name = "DURATION",
         env = "KONTIKI_MINIMUM_IMAGE_TTL_DURATION",
         default_value = "2m"
     )]
+    #[arg(help_heading = heading::IMAGES)]
     minimum_image_ttl_duration: Period,
 
     /// How long the data of a deleted `local` volume stays on the disk, for `kontiki undo`. It is
     /// removed earlier when space is low. With 0, it is removed at once
-    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = parse_retention)]
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_retention)]
+    #[arg(help_heading = heading::PODS)]
     volume_trash_retention: Duration,
 
     /// Inject the faults of chaos experiments into this node's pods
-    #[arg(long)]
+    #[arg(long, help_heading = heading::EXPERIMENTS)]
     enable_experiments: bool,
 }
 
@@ -154,6 +168,11 @@ fn parse_reserved(text: &str) -> Result<Resources> {
     let mut resources = Resources::default();
     resources.set(name, amount);
     Ok(resources)
+}
+
+/// Parses a duration into seconds, or a negative number.
+fn parse_max_grace_period(text: &str) -> Result<i64> {
+    Ok(text.parse().or_else(|_| parse_secs(text))?)
 }
 
 impl NodePolicyArgs {

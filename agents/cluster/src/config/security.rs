@@ -12,17 +12,17 @@ use kontiki_apiserver::{
     TokenWebhookSettings,
 };
 use kontiki_base::format;
-use kontiki_machinery::duration_flags::parse_duration_or_nanos;
+use kontiki_machinery::duration_flags::{parse_days, parse_duration_or_nanos};
 use kontiki_store::config::{Pem, StoreConfig};
 
 use super::authorization::{AuthorizationArgs, load_webhook_config};
 use super::hardening::HardeningArgs;
+use super::heading;
 use crate::host::files::read_file;
 
 const DEFAULT_OIDC_USERNAME_CLAIM: &str = "sub";
 const DEFAULT_OIDC_SIGNING_ALG: &str = "RS256";
 
-const AUTHN_HEADING: &str = "Authentication";
 const ADMISSION_HEADING: &str = "Admission";
 const CSR_HEADING: &str = "Certificate signing requests";
 const FLOW_CONTROL_HEADING: &str = "API Priority and Fairness";
@@ -36,7 +36,7 @@ pub struct SecurityArgs {
     /// version endpoints. If false, they get 401
     #[arg(
         long,
-        help_heading = AUTHN_HEADING,
+        help_heading = heading::AUTHN,
         value_name = "BOOL",
         default_value_t = true,
         action = ArgAction::Set
@@ -47,28 +47,28 @@ pub struct SecurityArgs {
     /// Changes take effect without a restart
     #[arg(
         long,
-        help_heading = AUTHN_HEADING,
+        help_heading = heading::AUTHN,
         value_name = "FILE",
         conflicts_with = "oidc_issuer_url"
     )]
     authentication_config: Option<PathBuf>,
 
     /// URL of the OpenID Connect (OIDC) issuer whose ID tokens are accepted
-    #[arg(long, help_heading = AUTHN_HEADING, value_name = "URL", requires = "oidc_client_id")]
+    #[arg(long, help_heading = heading::AUTHN, value_name = "URL", requires = "oidc_client_id")]
     oidc_issuer_url: Option<String>,
 
     /// Client ID that OIDC tokens must have as their audience
-    #[arg(long, help_heading = AUTHN_HEADING, value_name = "ID", requires = "oidc_issuer_url")]
+    #[arg(long, help_heading = heading::AUTHN, value_name = "ID", requires = "oidc_issuer_url")]
     oidc_client_id: Option<String>,
 
     /// CA bundle that verifies the OIDC issuer's TLS certificate [default: system roots]
-    #[arg(long, help_heading = AUTHN_HEADING, value_name = "FILE", requires = "oidc_issuer_url")]
+    #[arg(long, help_heading = heading::AUTHN, value_name = "FILE", requires = "oidc_issuer_url")]
     oidc_ca_file: Option<PathBuf>,
 
     /// OIDC claim to use as the user name
     #[arg(
         long,
-        help_heading = AUTHN_HEADING,
+        help_heading = heading::AUTHN,
         value_name = "CLAIM",
         requires = "oidc_issuer_url",
         default_value = DEFAULT_OIDC_USERNAME_CLAIM
@@ -77,21 +77,21 @@ pub struct SecurityArgs {
 
     /// Prefix for OIDC user names; `-` means no prefix [default: the issuer URL followed by #, or
     /// no prefix if the claim is email]
-    #[arg(long, help_heading = AUTHN_HEADING, value_name = "TEXT", requires = "oidc_issuer_url")]
+    #[arg(long, help_heading = heading::AUTHN, value_name = "TEXT", requires = "oidc_issuer_url")]
     oidc_username_prefix: Option<String>,
 
     /// OIDC claim to use as the user's groups
-    #[arg(long, help_heading = AUTHN_HEADING, value_name = "CLAIM", requires = "oidc_issuer_url")]
+    #[arg(long, help_heading = heading::AUTHN, value_name = "CLAIM", requires = "oidc_issuer_url")]
     oidc_groups_claim: Option<String>,
 
     /// Prefix for OIDC group names. Without one, the issuer can put users in system:masters
-    #[arg(long, help_heading = AUTHN_HEADING, value_name = "TEXT", requires = "oidc_groups_claim")]
+    #[arg(long, help_heading = heading::AUTHN, value_name = "TEXT", requires = "oidc_groups_claim")]
     oidc_groups_prefix: Option<String>,
 
     /// Claim that OIDC tokens must have, with its value. Can be repeated
     #[arg(
         long,
-        help_heading = AUTHN_HEADING,
+        help_heading = heading::AUTHN,
         value_name = "CLAIM=VALUE",
         requires = "oidc_issuer_url",
         value_parser = parse_required_claim
@@ -101,7 +101,7 @@ pub struct SecurityArgs {
     /// Comma-separated signing algorithms that are accepted for OIDC tokens
     #[arg(
         long,
-        help_heading = AUTHN_HEADING,
+        help_heading = heading::AUTHN,
         value_name = "LIST",
         requires = "oidc_issuer_url",
         value_delimiter = ',',
@@ -113,7 +113,7 @@ pub struct SecurityArgs {
     /// authenticator recognizes
     #[arg(
         long = "authentication-token-webhook-config-file",
-        help_heading = AUTHN_HEADING,
+        help_heading = heading::AUTHN,
         value_name = "FILE"
     )]
     token_webhook: Option<PathBuf>,
@@ -121,7 +121,7 @@ pub struct SecurityArgs {
     /// API version of the TokenReviews that are sent to the token webhook
     #[arg(
         long,
-        help_heading = AUTHN_HEADING,
+        help_heading = heading::AUTHN,
         value_name = "VERSION",
         requires = "token_webhook",
         default_value = "v1beta1",
@@ -132,7 +132,7 @@ pub struct SecurityArgs {
     /// How long the token webhook's responses are cached
     #[arg(
         long,
-        help_heading = AUTHN_HEADING,
+        help_heading = heading::AUTHN,
         value_name = "DURATION",
         requires = "token_webhook",
         default_value = "2m",
@@ -144,7 +144,7 @@ pub struct SecurityArgs {
     /// self-signed. Those of Kontiki's agents are always verified
     #[arg(
         long,
-        help_heading = AUTHN_HEADING,
+        help_heading = heading::AUTHN,
         value_name = "BOOL",
         default_value_t = false,
         action = ArgAction::Set
@@ -264,13 +264,14 @@ pub struct SecurityArgs {
     audit_log_maxbackup: usize,
 
     /// Maximum age of rotated audit logs. Older ones are deleted at the next rotation. 0 disables
-    /// the limit
+    /// the limit. A bare number is in days
     #[arg(
         long,
         help_heading = AUDIT_HEADING,
-        value_name = "DAYS",
+        value_name = "DURATION",
         requires = "audit_log_path",
-        default_value_t = 366
+        default_value = "366d",
+        value_parser = parse_days
     )]
     audit_log_maxage: u16,
 

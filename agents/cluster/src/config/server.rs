@@ -4,8 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use kontiki_machinery::duration_flags::{parse_millis, parse_secs};
 use kontiki_registry::admission::node_port::NodePortRange;
 
+use super::heading;
 use super::history::HistoryArgs;
 use super::machine::MachineArgs;
 use super::memory::parse_budget;
@@ -38,55 +40,61 @@ pub struct MemberArgs {
 
     /// Address to listen on for etcd clients
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:2379")]
+    #[arg(help_heading = heading::STORE)]
     pub listen_client: SocketAddr,
 
     /// Address to listen on for Raft peers [default: this member's address in --initial-cluster,
     /// otherwise 127.0.0.1:2380]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", help_heading = heading::STORE)]
     pub(crate) listen_peer: Option<SocketAddr>,
 
     /// URL to advertise to etcd clients [default: the address in --listen-client]
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", help_heading = heading::STORE)]
     pub advertise_client_url: Option<String>,
 
     /// Initial members of the cluster, as comma-separated NAME=PEER_URL pairs [default: only this
     /// member]
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = heading::STORE)]
     pub initial_cluster: Vec<String>,
 
     /// Token that identifies the cluster. Members with a different token are rejected
-    #[arg(long, value_name = "TOKEN", default_value = "kontiki")]
+    #[arg(long, value_name = "TOKEN", default_value = "kontiki", help_heading = heading::STORE)]
     pub initial_cluster_token: String,
 
     /// Whether a member with an empty data directory creates a cluster, or joins one after
     /// `kontiki member add`
     #[arg(long, value_enum, default_value_t = InitialClusterState::New)]
+    #[arg(help_heading = heading::STORE)]
     pub(crate) initial_cluster_state: InitialClusterState,
 
-    /// Interval between the leader's heartbeats, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 100)]
+    /// Interval between the leader's heartbeats. A bare number is in milliseconds
+    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = parse_millis)]
+    #[arg(help_heading = heading::STORE)]
     pub(crate) heartbeat_interval: u64,
 
     /// Serve etcd clients over TLS with --cert, and require client certificates signed by --ca
-    #[arg(long)]
+    #[arg(long, help_heading = heading::STORE)]
     pub(crate) client_tls: bool,
 
-    /// Time without a leader after which a member starts an election, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 700)]
+    /// Time without a leader after which a member starts an election. A bare number is in
+    /// milliseconds
+    #[arg(long, value_name = "DURATION", default_value = "700ms", value_parser = parse_millis)]
+    #[arg(help_heading = heading::STORE)]
     pub election_timeout: u64,
 
     /// Type of etcd authentication tokens: simple, or
     /// jwt,sign-method=EdDSA,pub-key=FILE,priv-key=FILE,ttl=10m
-    #[arg(long, value_name = "KIND", default_value = "simple")]
+    #[arg(long, value_name = "KIND", default_value = "simple", help_heading = heading::STORE)]
     pub(crate) auth_token: String,
 
     /// Time after its last use at which a simple etcd authentication token expires
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_secs::<u64>)]
+    #[arg(help_heading = heading::STORE)]
     pub(crate) auth_token_ttl: u64,
 
     /// bcrypt cost for hashing the passwords of etcd users, from 4 to 31. Each step doubles the
     /// work
-    #[arg(long, value_name = "COST", default_value_t = 10)]
+    #[arg(long, value_name = "COST", default_value_t = 10, help_heading = heading::STORE)]
     pub(crate) bcrypt_cost: u32,
 }
 
@@ -103,11 +111,11 @@ pub struct ServerArgs {
     pub machine: MachineArgs,
 
     /// Address to listen on for the Kubernetes API, which serves REST and gRPC on one TLS port
-    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:6443")]
+    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:6443", help_heading = heading::API)]
     pub listen_api: SocketAddr,
 
     /// Comma-separated API URLs of all servers, including this one (https://HOST:PORT)
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = heading::API)]
     pub api_servers: Vec<String>,
 
     #[command(flatten)]
@@ -115,7 +123,7 @@ pub struct ServerArgs {
 
     /// Comma-separated endpoints of the `kubernetes` Service (IP:PORT): the addresses at which pods
     /// reach the API servers
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = heading::API)]
     pub api_endpoints: Vec<SocketAddr>,
 
     /// Memory budget of this server, such as 512Mi or 2Gi [default: the cgroup limit, or the
@@ -125,7 +133,7 @@ pub struct ServerArgs {
 
     /// File of static bearer tokens, with lines of token,user,uid,"group1,group2". Read only at
     /// startup
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = heading::AUTHN)]
     pub token_auth_file: Option<PathBuf>,
 
     #[command(flatten)]
@@ -139,21 +147,23 @@ pub struct ServerArgs {
         value_delimiter = ',',
         default_value = "https://kubernetes.default.svc.cluster.local"
     )]
+    #[arg(help_heading = heading::AUTHN)]
     pub service_account_issuers: Vec<String>,
 
     /// Ports that Services may use as node ports. Give all servers the same range. A Service keeps
     /// its ports if the range changes
-    #[arg(long, value_name = "FIRST-LAST", default_value_t)]
+    #[arg(long, value_name = "FIRST-LAST", default_value_t, help_heading = heading::NETWORK)]
     pub service_node_port_range: NodePortRange,
 
     /// Serve and run chaos experiments. Give this flag to all servers, and to the agents whose pods
     /// may be hit
-    #[arg(long)]
+    #[arg(long, help_heading = heading::EXPERIMENTS)]
     pub enable_experiments: bool,
 
     /// Maximum number of pods that one experiment may hit at the same time
     #[arg(long, value_name = "COUNT", default_value_t = 20)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=50))]
+    #[arg(help_heading = heading::EXPERIMENTS)]
     pub max_experiment_pods: u16,
 
     #[command(flatten)]

@@ -8,12 +8,14 @@ use kontiki_client::ApiConfig as ClientConfig;
 
 use crate::host::files::read_file;
 
+use super::heading;
+
 /// The TLS flags of a server or an agent.
 #[derive(Debug, Args)]
 pub struct TlsArgs {
     /// Run as set up by `install`: use the automatically renewed certificates in the data
     /// directory, and discover the servers from the cluster
-    #[arg(long, conflicts_with_all = ["ca", "cert", "key"])]
+    #[arg(long, conflicts_with_all = ["ca", "cert", "key"], help_heading = heading::CERTIFICATES)]
     pub installed: bool,
 
     /// CA certificate of the cluster (PEM)
@@ -24,6 +26,7 @@ pub struct TlsArgs {
         required_unless_present = "installed",
         default_value_if("installed", "true", "-")
     )]
+    #[arg(help_heading = heading::CERTIFICATES)]
     pub ca: PathBuf,
 
     /// Certificate of this process (PEM), used both for serving and as a client certificate
@@ -34,6 +37,7 @@ pub struct TlsArgs {
         required_unless_present = "installed",
         default_value_if("installed", "true", "-")
     )]
+    #[arg(help_heading = heading::CERTIFICATES)]
     pub cert: PathBuf,
 
     /// Private key for --cert (PEM)
@@ -44,6 +48,7 @@ pub struct TlsArgs {
         required_unless_present = "installed",
         default_value_if("installed", "true", "-")
     )]
+    #[arg(help_heading = heading::CERTIFICATES)]
     pub key: PathBuf,
 }
 

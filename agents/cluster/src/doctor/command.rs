@@ -13,6 +13,7 @@ use super::network::{NodePorts, check_node_ports};
 use super::report::{Check, Finding};
 use super::runtime::find_runtime;
 use crate::backup::target::check_target;
+use crate::cli::{OutputArgs, json_alias};
 use crate::client::network::load_saved;
 use crate::config::agent::AgentArgs;
 use crate::config::network::NetworkArgs;
@@ -31,15 +32,15 @@ const DEFAULT_PORTS: [(&str, u16); 4] = [
 
 /// Arguments of `kontiki doctor`.
 #[derive(Debug, Args)]
+#[command(arg = json_alias())]
 pub struct DoctorArgs {
     /// Configuration file of this machine. Without one, the machine is checked as a new server and
     /// node
     #[arg(long, value_name = "FILE", default_value = default_config_path().into_os_string())]
     pub config: PathBuf,
 
-    /// Print the findings as JSON
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
 
     #[command(flatten)]
     network: NetworkArgs,

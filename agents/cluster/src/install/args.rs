@@ -3,9 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use kontiki_machinery::duration_flags::parse_secs;
 use kontiki_store::snapshot::changes::RestorePoint;
 
 use crate::backup::point::parse_restore_point;
+use crate::config::heading;
 
 /// Flags that `install` rejects, because it sets them itself or an installed machine does not use
 /// them.
@@ -51,7 +53,7 @@ pub(crate) struct InstallArgs {
     pub(crate) ignore_preflight_errors: Vec<crate::doctor::report::Check>,
 
     /// Maximum time to wait for the service to become ready
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_secs::<u32>)]
     pub(crate) wait: u32,
 }
 
@@ -63,11 +65,12 @@ pub struct ServerInstallArgs {
 
     /// Replace a permanently lost member that has the same name or address
     #[arg(long, requires = "join", conflicts_with_all = ["restore", "recover"])]
+    #[arg(help_heading = heading::RECOVERY)]
     pub(crate) replace: bool,
 
     /// Create the cluster from a snapshot of Kontiki, or from the etcd snapshot of a kubeadm or k3s
     /// cluster (a file or s3://BUCKET/NAME)
-    #[arg(long, value_name = "FILE", conflicts_with = "join")]
+    #[arg(long, value_name = "FILE", conflicts_with = "join", help_heading = heading::RECOVERY)]
     pub(crate) restore: Option<PathBuf>,
 
     #[command(flatten)]
@@ -75,7 +78,7 @@ pub struct ServerInstallArgs {
 
     /// Make this server the only server of its cluster, with all the data that it has. Use it when
     /// the other servers are permanently lost
-    #[arg(long, conflicts_with_all = ["join", "restore"])]
+    #[arg(long, conflicts_with_all = ["join", "restore"], help_heading = heading::RECOVERY)]
     pub(crate) recover: bool,
 }
 
@@ -87,19 +90,20 @@ pub(crate) struct RestoreArgs {
     /// Restore the state at this time, such as 2027-01-01T09:30:00Z, an age such as 10m, or
     /// `latest`. --restore must then name the directory or s3://BUCKET/PREFIX of the backups
     #[arg(long, value_name = "TIME", requires = "restore", value_parser = parse_restore_point)]
+    #[arg(help_heading = heading::RECOVERY)]
     pub(crate) at: Option<RestorePoint>,
 
     /// PKI directory of the kubeadm or k3s cluster whose snapshot is restored [default:
     /// /etc/kubernetes/pki or /var/lib/rancher/k3s/server/tls]
-    #[arg(long, value_name = "DIR", requires = "restore")]
+    #[arg(long, value_name = "DIR", requires = "restore", help_heading = heading::RECOVERY)]
     pub(crate) restore_pki: Option<PathBuf>,
 
     /// Accept a snapshot without a hash, such as the file member/snap/db of a stopped etcd
-    #[arg(long, requires = "restore")]
+    #[arg(long, requires = "restore", help_heading = heading::RECOVERY)]
     pub(crate) skip_hash_check: bool,
 
     /// Report what --restore would and would not carry over, and write nothing
-    #[arg(long, requires = "restore")]
+    #[arg(long, requires = "restore", help_heading = heading::RECOVERY)]
     pub(crate) dry_run: bool,
 }
 

@@ -20,6 +20,8 @@ use kontiki_registry::validation::names;
 
 use self::images::{load_credential_providers, load_registries};
 
+use super::heading;
+
 const DEFAULT_PARALLEL_IMAGE_PULLS: NonZeroU16 = NonZeroU16::new(5).unwrap();
 /// The largest `pids.max` that the kernel accepts.
 const MAX_PIDS: i64 = 1 << 22;
@@ -33,14 +35,16 @@ pub(super) struct KubeletArgs {
 
     /// Labels of the node, such as topology.kubernetes.io/zone=a,disk=ssd
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_label)]
+    #[arg(help_heading = heading::REGISTRATION)]
     node_labels: Vec<(String, String)>,
 
     /// Taints that the node gets when it first registers, such as gpu=true:NoSchedule
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_taint)]
+    #[arg(help_heading = heading::REGISTRATION)]
     register_with_taints: Vec<Taint>,
 
     /// ID of this machine at its cloud provider, for the node's spec.providerID
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", help_heading = heading::REGISTRATION)]
     provider_id: Option<String>,
 
     /// Maximum number of pods on this node
@@ -50,11 +54,13 @@ pub(super) struct KubeletArgs {
         default_value_t = 110,
         value_parser = clap::value_parser!(u32).range(..=i64::from(i32::MAX))
     )]
+    #[arg(help_heading = heading::PODS)]
     max_pods: u32,
 
     /// Maximum number of processes and threads in each new pod, or -1 for no limit
     #[arg(long, value_name = "N", default_value_t = -1, allow_negative_numbers = true)]
     #[arg(value_parser = clap::value_parser!(i32).range(-1..=MAX_PIDS))]
+    #[arg(help_heading = heading::PODS)]
     pod_max_pids: i32,
 
     /// Give containers that set no seccomp profile the runtime's default profile
@@ -64,10 +70,12 @@ pub(super) struct KubeletArgs {
         default_value_t = false,
         default_missing_value = "true"
     )]
+    #[arg(help_heading = heading::PODS)]
     seccomp_default: bool,
 
     /// Size at which a container's log file is rotated
     #[arg(long, value_name = "SIZE", default_value = "10Mi", value_parser = parse_log_size)]
+    #[arg(help_heading = heading::PODS)]
     container_log_max_size: u64,
 
     /// Number of log files to keep for each container, including the current one
@@ -77,6 +85,7 @@ pub(super) struct KubeletArgs {
         default_value_t = 5,
         value_parser = clap::value_parser!(u16).range(2..)
     )]
+    #[arg(help_heading = heading::PODS)]
     container_log_max_files: u16,
 
     /// Pull one image at a time
@@ -89,31 +98,35 @@ pub(super) struct KubeletArgs {
         default_value_t = false,
         default_missing_value = "true"
     )]
+    #[arg(help_heading = heading::IMAGES)]
     serialize_image_pulls: bool,
 
     /// Maximum number of images to pull at the same time [default: 5]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", help_heading = heading::IMAGES)]
     max_parallel_image_pulls: Option<NonZeroU16>,
 
     /// Mirrors, CAs and credentials of image registries, in the format of k3s' registries.yaml
     #[arg(long, visible_alias = "private-registry", value_name = "FILE")]
+    #[arg(help_heading = heading::IMAGES)]
     registries: Option<PathBuf>,
 
     /// CredentialProviderConfig file, or a directory of such files
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", help_heading = heading::IMAGES)]
     image_credential_provider_config: Option<PathBuf>,
 
     /// Directory with the programs that --image-credential-provider-config names
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = heading::IMAGES)]
     image_credential_provider_bin_dir: Option<PathBuf>,
 
     /// Time by which a shutdown of the host is delayed to terminate pods. Needs systemd-logind. 0
     /// disables graceful node shutdown
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_grace_period)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_grace_period)]
+    #[arg(help_heading = heading::PODS)]
     shutdown_grace_period: Duration,
 
     /// Part of --shutdown-grace-period that is reserved for critical pods, which terminate last
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_grace_period)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_grace_period)]
+    #[arg(help_heading = heading::PODS)]
     shutdown_grace_period_critical_pods: Duration,
 }
 
