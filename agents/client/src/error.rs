@@ -13,6 +13,8 @@ pub struct ApiError {
     pub code: Code,
     /// The error message from the server or the transport.
     pub message: String,
+    /// The paths of the fields that failed validation, such as `metadata.uid`.
+    pub invalid_fields: Vec<String>,
 }
 
 impl ApiError {
@@ -22,20 +24,25 @@ impl ApiError {
             op: op.into(),
             code,
             message: message.into(),
+            invalid_fields: Vec::new(),
         }
     }
 
     /// Converts a gRPC status. The [`Code`] is the one with the same gRPC code and Kubernetes
     /// reason.
     pub fn from_status(op: impl Into<String>, status: &tonic::Status) -> Self {
+        let details = status.get_details_bad_request().into_iter();
+        let violations = details.flat_map(|details| details.field_violations);
         Self {
             op: op.into(),
             code: code_from_status(status),
             message: status.message().to_owned(),
+            invalid_fields: violations.map(|violation| violation.field).collect(),
         }
     }
 
     /// Returns whether the server rejected the write because an admission webhook did not answer.
+    /// As in Kubernetes, only the message says so.
     pub(crate) fn is_failed_webhook_call(&self) -> bool {
         self.code == Code::Internal && self.message.contains("failed calling webhook")
     }
@@ -148,6 +155,14 @@ mod tests {
             );
             assert_eq!(decoded == Code::Fenced, *code == Code::Fenced);
         }
+    }
+
+    #[test]
+    fn field_violations_become_invalid_fields() {
+        let details = ErrorDetails::with_bad_request_violation("metadata.uid", "immutable");
+        let status = tonic::Status::with_error_details(tonic::Code::InvalidArgument, "", details);
+        let error = ApiError::from_status("patch", &status);
+        assert_eq!(error.invalid_fields, ["metadata.uid"]);
     }
 
     #[test]

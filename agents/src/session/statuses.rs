@@ -133,10 +133,10 @@ impl Failures {
                 tracing::debug!(uid, %error, "dropping the status of a deleted or replaced pod");
             }
             // The patch names the pod's UID, which is immutable: the pod has been replaced.
-            Code::Invalid if error.to_string().contains("metadata.uid") => {}
+            Code::Invalid if error.invalid_fields.iter().any(|f| f == "metadata.uid") => {}
             // NodeRestriction runs before the UID is compared. A pod never leaves its node, so the
-            // name now belongs to a replacement.
-            Code::Forbidden if error.to_string().contains("spec.nodeName set to itself") => {}
+            // name now belongs to a replacement. As in Kubernetes, this error has only a message.
+            Code::Forbidden if error.message.contains("spec.nodeName set to itself") => {}
             Code::Invalid | Code::Forbidden | Code::TooLarge | Code::BadRequest => {
                 self.denied.insert(uid.to_owned(), error);
             }
@@ -265,6 +265,19 @@ mod tests {
             assert!(!is_failure(&message));
         }
         assert!(is_failure("a webhook denied the request"));
+    }
+
+    #[test]
+    fn only_an_invalid_uid_means_that_the_pod_was_replaced() {
+        for (field, is_failure) in [("metadata.uid", false), ("status.podIP", true)] {
+            let error = ApiError {
+                invalid_fields: vec![field.into()],
+                ..ApiError::new("patch", Code::Invalid, "a policy mentions metadata.uid")
+            };
+            let mut failures = Failures::default();
+            failures.record::<()>("uid", Err(error)).unwrap();
+            assert_eq!(failures.contains("uid"), is_failure, "{field}");
+        }
     }
 
     #[test]
