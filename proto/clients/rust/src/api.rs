@@ -265,7 +265,7 @@ impl<T: DeserializeOwned> Api<T> {
         let mut result = send(key.clone(), Some(object.clone())).await;
         // Only the server knows whether the resource type has namespaces.
         if key.namespace.is_empty() && result.as_ref().is_err_and(needs_namespace) {
-            let key = Key::new(&self.session.config.namespace, key.name);
+            let key = Key::new(&self.session.config.context.namespace, key.name);
             result = send(key, Some(object)).await;
         }
         object::decode(&result?)

@@ -7,9 +7,9 @@ use serde::de::DeserializeOwned;
 use tonic::Code;
 
 use crate::api::Api;
+use crate::config::Config;
 use crate::election::{Candidate, Election};
 use crate::error::{Error, Result};
-use crate::kubeconfig::Config;
 use crate::proto;
 use crate::session::Session;
 
@@ -51,7 +51,7 @@ impl Client {
 
     /// Returns the context's namespace.
     pub fn namespace(&self) -> &str {
-        &self.0.config.namespace
+        &self.0.config.context.namespace
     }
 
     /// Returns the verbs of a resource type, such as `("apps/v1", "deployments")`.

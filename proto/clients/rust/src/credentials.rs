@@ -1,57 +1,59 @@
 //! Loads the credentials of a kubeconfig's context, from its fields, its files or its plugin.
 
+use std::io::IsTerminal as _;
 use std::process::Stdio;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::error::{Error, Result};
-use crate::kubeconfig::{Config, Entry};
+use crate::kubeconfig::{Context, Entry};
 
 /// Certificates and tokens in files are rotated, so they are read again after this time.
 const FILE_TTL: SignedDuration = SignedDuration::from_secs(60);
-const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Who waits for a credential plugin.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Caller {
+    Program,
+    /// The plugin may read from the terminal, or wait for a login in a browser.
+    Person,
+}
 
 /// The trusted CAs and the client's identity.
-#[derive(PartialEq)]
-pub(crate) struct Credentials {
-    pub(crate) ca: Vec<u8>,
+#[derive(Default, PartialEq)]
+pub struct Credentials {
+    pub ca: Vec<u8>,
     /// A certificate and its key.
-    pub(crate) identity: Option<(Vec<u8>, Vec<u8>)>,
-    pub(crate) authorization: Option<AsciiMetadataValue>,
+    pub identity: Option<(Vec<u8>, Vec<u8>)>,
+    pub authorization: Option<AsciiMetadataValue>,
 }
 
 /// Returns the credentials, and when to load them again.
-pub(crate) async fn load(config: &Config) -> Result<(Credentials, Timestamp)> {
-    let user = &config.user;
-    let mut certificate = user.pem("client-certificate")?;
-    let mut key = user.pem("client-key")?;
-    let file = user.read("tokenFile")?.unwrap_or_default();
-    let mut token = match String::from_utf8_lossy(&file).trim() {
-        "" => user.text("token").map(str::to_owned),
-        token => Some(token.to_owned()),
-    };
+pub async fn load(context: &Context, caller: Caller) -> Result<(Credentials, Timestamp)> {
+    let user = &context.user;
+    let ca = context.cluster.ca()?;
+    let mut identity = user.identity()?;
+    let mut token = user.token()?;
     let mut expires = Timestamp::now() + FILE_TTL;
     // As in kubectl, other credentials take precedence over a plugin.
-    if user.fields["exec"].is_object() && token.is_none() && certificate.is_none() {
-        let status = run_plugin(user).await?;
+    if user.fields["exec"].is_object() && token.is_none() && identity.is_none() {
+        let status = run_plugin(context, caller).await?;
         token = status.token;
-        certificate = status.client_certificate_data.map(String::into_bytes);
-        key = status.client_key_data.map(String::into_bytes);
+        let certificate = status.client_certificate_data.map(String::into_bytes);
+        identity = certificate.zip(status.client_key_data.map(String::into_bytes));
         expires = match status.expiration_timestamp {
             Some(text) => text.parse().map_err(|e| plugin_error(user, &e))?,
             None => Timestamp::MAX,
         };
     }
-    if certificate.is_some() != key.is_some() {
-        let message = format!("{user} needs both a client certificate and its key");
-        return Err(Error::Config(message));
-    }
     let credentials = Credentials {
-        ca: config.cluster.ca()?,
-        identity: certificate.zip(key),
+        ca,
+        identity,
         authorization: token.map(|token| bearer(user, &token)).transpose()?,
     };
     Ok((credentials, expires))
@@ -85,34 +87,63 @@ fn plugin_error(user: &Entry, cause: &dyn std::fmt::Display) -> Error {
     ))
 }
 
-async fn run_plugin(user: &Entry) -> Result<ExecStatus> {
+/// Returns the `spec.cluster` that a plugin with `provideClusterInfo` receives.
+fn cluster_info(cluster: &Entry) -> Result<Value> {
+    let mut extensions = cluster.fields["extensions"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let config = extensions.find(|item| item["name"] == "client.authentication.k8s.io/exec");
+    Ok(json!({
+        "server": cluster.server()?,
+        "tls-server-name": cluster.text("tls-server-name"),
+        "proxy-url": cluster.text("proxy-url"),
+        "certificate-authority-data": STANDARD.encode(cluster.ca()?),
+        "config": config.map(|item| &item["extension"]),
+    }))
+}
+
+async fn run_plugin(context: &Context, caller: Caller) -> Result<ExecStatus> {
+    let user = &context.user;
     let exec = &user.fields["exec"];
-    if exec["interactiveMode"] == "Always" || exec["provideClusterInfo"] == true {
+    let (has_terminal, timeout) = match caller {
+        Caller::Program => (false, Duration::from_secs(60)),
+        Caller::Person => (std::io::stdin().is_terminal(), Duration::from_secs(600)),
+    };
+    let is_interactive = has_terminal && exec["interactiveMode"] != "Never";
+    if exec["interactiveMode"] == "Always" && !is_interactive {
         return Err(Error::Config(format!(
-            "the credential plugin of {user} needs `interactiveMode: Always` or \
-             `provideClusterInfo`, which is not supported: use a token or a client certificate"
+            "the credential plugin of {user} has `interactiveMode: Always`, which is not \
+             supported without a terminal: use a token or a client certificate"
         )));
     }
     let program = match exec["command"].as_str().unwrap_or_default() {
-        path if path.contains('/') => user.dir.join(path),
+        path if path.contains('/') => user.resolve(path),
         name => name.into(),
     };
     let list = |field: &str| exec[field].as_array().into_iter().flatten();
-    let request = json!({
+    let mut request = json!({
         "apiVersion": exec["apiVersion"],
         "kind": "ExecCredential",
-        "spec": {"interactive": false},
+        "spec": {"interactive": is_interactive},
     });
+    if exec["provideClusterInfo"] == true {
+        request["spec"]["cluster"] = cluster_info(&context.cluster)?;
+    }
     let child = tokio::process::Command::new(program)
         .args(list("args").filter_map(Value::as_str))
         .envs(list("env").filter_map(|pair| pair["name"].as_str().zip(pair["value"].as_str())))
         .env("KUBERNETES_EXEC_INFO", request.to_string())
-        .stdin(Stdio::null())
+        .stdin(if is_interactive {
+            Stdio::inherit()
+        } else {
+            Stdio::null()
+        })
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| plugin_error(user, &error))?;
-    let output = tokio::time::timeout(EXEC_TIMEOUT, child.wait_with_output())
+    let output = tokio::time::timeout(timeout, child.wait_with_output())
         .await
         .map_err(|error| plugin_error(user, &error))?
         .map_err(|error| plugin_error(user, &error))?;
@@ -125,23 +156,23 @@ async fn run_plugin(user: &Entry) -> Result<ExecStatus> {
         let cause = "it printed neither a token nor a client certificate";
         return Err(plugin_error(user, &cause));
     }
+    if status.client_certificate_data.is_some() != status.client_key_data.is_some() {
+        let cause = "it must print both a client certificate and its key";
+        return Err(plugin_error(user, &cause));
+    }
     Ok(status)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kubeconfig;
+    use crate::config;
 
     async fn load_user(user: &str) -> Result<(Credentials, Timestamp)> {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("token"), "from-file\n").unwrap();
-        load(&kubeconfig::tests::load(
-            dir.path(),
-            "server: 'https://a'",
-            user,
-        )?)
-        .await
+        let config = config::tests::load(dir.path(), "server: 'https://a'", user)?;
+        load(&config.context, Caller::Program).await
     }
 
     #[tokio::test]
@@ -153,7 +184,9 @@ mod tests {
 
     #[tokio::test]
     async fn plugin_gets_its_arguments_and_sets_the_expiry() {
-        let user = r#"exec: {command: sh, args: [-c, 'echo "$OUT"'], env: [{name: OUT, value:
+        let user = r#"exec: {command: sh, provideClusterInfo: true,
+            args: [-c, 'echo "$KUBERNETES_EXEC_INFO" | grep -q https://a && echo "$OUT"'],
+            env: [{name: OUT, value:
             '{"status": {"token": "t", "expirationTimestamp": "1970-01-01T00:01:00Z"}}'}]}"#;
         let (credentials, expires) = load_user(user).await.unwrap();
         assert_eq!(credentials.authorization.unwrap(), "Bearer t");
@@ -163,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn unusable_credentials_are_errors() {
         for (user, expected) in [
-            ("client-key-data: Y2E=", "both a client certificate"),
+            ("client-certificate-data: Y2E=", "no client-key"),
             ("tokenFile: missing", "the tokenFile of user"),
             ("exec: {command: 'false'}", "exit status: 1"),
             (

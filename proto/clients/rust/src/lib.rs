@@ -21,13 +21,12 @@
 
 mod api;
 mod client;
+mod config;
 mod controller;
-mod credentials;
 mod election;
 mod error;
 mod fence;
 mod informer;
-mod kubeconfig;
 mod manifest;
 mod mask;
 mod object;
@@ -36,13 +35,19 @@ mod session;
 mod watch;
 mod work_queue;
 
+// Kontiki's own commands read kubeconfigs with these modules. They are not part of the stable API.
+#[doc(hidden)]
+pub mod credentials;
+#[doc(hidden)]
+pub mod kubeconfig;
+
 pub use api::{Api, ObjectList};
 pub use client::Client;
+pub use config::Config;
 pub use controller::Controller;
 pub use election::Election;
 pub use error::{Error, Result, Status};
 pub use informer::Informer;
-pub use kubeconfig::Config;
 pub use manifest::parse_manifests;
 pub use object::{Key, Selection};
 pub use tonic::Code;

@@ -12,9 +12,10 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::error::{Error, Result};
-use crate::kubeconfig::Config;
+use crate::kubeconfig::Context;
 
 /// A frozen server is noticed within the sum of these two.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -48,7 +49,7 @@ impl Pool {
         for (index, server) in config.servers.iter().enumerate() {
             let channel = dial(config, server, &credentials).map_err(|error| {
                 let cause = std::error::Error::source(&error).unwrap_or(&error);
-                let Config { cluster, user, .. } = config;
+                let Context { cluster, user, .. } = &config.context;
                 Error::Config(format!(
                     "the TLS settings of {cluster} or of {user} are invalid: {cause}"
                 ))
@@ -116,7 +117,13 @@ fn dial(
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
     let mut tls = ClientTlsConfig::new()
         .ca_certificate(Certificate::from_pem(&credentials.ca))
-        .domain_name(config.cluster.text("tls-server-name").unwrap_or(host))
+        .domain_name(
+            config
+                .context
+                .cluster
+                .text("tls-server-name")
+                .unwrap_or(host),
+        )
         .timeout(CONNECT_TIMEOUT);
     if let Some((certificate, key)) = &credentials.identity {
         tls = tls.identity(Identity::from_pem(certificate, key));

@@ -11,10 +11,10 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response};
 
-use crate::credentials;
+use crate::config::Config;
+use crate::credentials::{self, Caller};
 use crate::error::{Error, Result};
 use crate::fence::Fence;
-use crate::kubeconfig::Config;
 use crate::mask::MaskedTypes;
 use crate::pool::{self, Pool};
 use crate::proto::resources_client::ResourcesClient;
@@ -46,7 +46,7 @@ struct Current {
 
 impl Current {
     async fn reload(&mut self, config: &Config) -> Result<()> {
-        let (credentials, expires) = credentials::load(config).await?;
+        let (credentials, expires) = credentials::load(&config.context, Caller::Program).await?;
         if credentials != self.pool.credentials {
             self.pool = Arc::new(Pool::new(config, credentials)?);
         }
@@ -57,7 +57,7 @@ impl Current {
 
 impl Session {
     pub(crate) async fn new(config: Config) -> Result<Self> {
-        let (credentials, expires) = credentials::load(&config).await?;
+        let (credentials, expires) = credentials::load(&config.context, Caller::Program).await?;
         let pool = Arc::new(Pool::new(&config, credentials)?);
         Ok(Self {
             config: Arc::new(config),
