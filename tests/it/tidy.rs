@@ -23,7 +23,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("apiserver/typed", "machinery base registry"),
     ("apiserver", "machinery base proto experiment registry typed"),
     ("agents/model", "machinery base"),
-    ("agents/client", "machinery base proto model"),
+    ("agents/client", "machinery base proto sdk model"),
     ("agents/node", "machinery base proto experiment model client"),
     ("agents/control", "machinery base model"),
     ("agents", "machinery base proto experiment control client"),

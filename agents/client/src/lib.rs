@@ -1,7 +1,11 @@
-//! The API client that controllers and node agents use.
+//! The API client of controllers, node agents and commands.
 //!
 //! - [`api`]: the gRPC client, with failover between servers, retries by error code, and fenced
 //!   writes.
+//! - [`rest`]: REST requests over the gRPC client's connections.
+//! - [`kube`]: the HTTP client of commands and benchmarks, which works with any Kubernetes server.
+//! - [`kubeconfig`]: reads and edits kubeconfig files.
+//! - [`connector`]: connects to a kubeconfig's servers, and renews its credentials.
 //! - [`transport`]: connections to the servers, over TLS or a simulated network.
 //! - [`headers`]: impersonation and the trace context.
 //! - `server_probe`: tells a slow request from a server that has stopped responding.
@@ -13,11 +17,14 @@
 //! - [`error`]: request and configuration errors.
 
 pub mod api;
+pub mod connector;
 pub mod csi;
 pub mod error;
 pub mod events;
 pub mod feed;
 pub mod headers;
+pub mod kube;
+pub mod kubeconfig;
 pub mod metrics;
 pub mod rest;
 mod server_probe;

@@ -5,7 +5,7 @@ use http::HeaderMap;
 pub use http::Method;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http_body_util::{BodyExt as _, Full, Limited};
-use kontiki_base::limits;
+use kontiki_base::{format_error_chain, limits};
 use serde_json::Value;
 use tonic::Status;
 use tonic::body::Body;
@@ -33,6 +33,18 @@ impl Request {
             body,
         }
     }
+
+    pub fn get(path: impl Into<String>) -> Self {
+        Self::new(Method::GET, path, Value::Null)
+    }
+
+    pub fn create(path: impl Into<String>, object: &Value) -> Self {
+        Self::new(Method::POST, path, object.clone())
+    }
+
+    pub fn delete(path: impl Into<String>) -> Self {
+        Self::new(Method::DELETE, path, Value::Null)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -46,16 +58,22 @@ impl Response {
         (200..300).contains(&self.status)
     }
 
-    /// Returns the message of a `Status` object, or else the text of the body.
+    /// Returns the start of the error message.
     pub fn message(&self) -> String {
-        let json: Value = serde_json::from_slice(&self.body).unwrap_or_default();
-        let text = String::from_utf8_lossy(&self.body);
-        let message = json["message"].as_str().unwrap_or(text.trim());
+        let message = status_message(&self.body);
         message.chars().take(MAX_ERROR_CHARS).collect()
     }
 }
 
-pub(crate) async fn send(
+/// Returns the message of a `Status` object, or else the text of the body.
+pub(crate) fn status_message(body: &[u8]) -> String {
+    let json: Value = serde_json::from_slice(body).unwrap_or_default();
+    let text = String::from_utf8_lossy(body);
+    json["message"].as_str().unwrap_or(text.trim()).to_owned()
+}
+
+/// Sends a request once, without a deadline.
+pub async fn send(
     channel: Channel,
     headers: &HeaderMap,
     request: &Request,
@@ -79,7 +97,7 @@ pub(crate) async fn send(
     let (parts, body) = channel
         .oneshot(request)
         .await
-        .map_err(|e| Status::unavailable(e.to_string()))?
+        .map_err(|e| Status::unavailable(format_error_chain(&e)))?
         .into_parts();
     let body = Limited::new(body, limits::MAX_EXTERNAL_RESPONSE_BYTES)
         .collect()
@@ -98,12 +116,7 @@ pub(crate) async fn get(
     headers: &HeaderMap,
     path: &str,
 ) -> Result<Value, Status> {
-    let response = send(
-        channel,
-        headers,
-        &Request::new(Method::GET, path, Value::Null),
-    )
-    .await?;
+    let response = send(channel, headers, &Request::get(path)).await?;
     match response.status {
         _ if response.is_success() => serde_json::from_slice(&response.body)
             .map_err(|e| Status::internal(format!("response is not valid JSON: {e}"))),

@@ -4,6 +4,7 @@
 //! supplies a channel that sends requests over its own network, and all code above it runs
 //! unchanged.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +47,15 @@ impl ApiConfig {
         Self {
             transport: Some(Arc::new(ReloadableTransport { latest, node_ca })),
             ..initial
+        }
+    }
+
+    /// Creates a config for existing channels, each with the URL of its server.
+    pub fn with_channels(channels: Vec<(String, Channel)>) -> Self {
+        Self {
+            endpoints: channels.iter().map(|(url, _)| url.clone()).collect(),
+            transport: Some(Arc::new(BTreeMap::from_iter(channels))),
+            ..Self::default()
         }
     }
 
@@ -95,6 +105,10 @@ impl ChannelError {
 /// A connection to one server. Cheap to clone.
 pub type Channel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, ChannelError>;
 
+pub fn boxed(channel: tonic::transport::Channel) -> Channel {
+    Channel::new(channel.map_err(ChannelError::new))
+}
+
 /// A custom source of channels, such as a simulated network.
 pub trait ApiTransport: Send + Sync + 'static {
     /// Returns a channel to the server at `url`, or `None` if there is no such server.
@@ -113,6 +127,12 @@ pub trait ApiTransport: Send + Sync + 'static {
     /// Returns the CA of the nodes, if it differs from that of the servers.
     fn node_ca(&self) -> Option<Vec<u8>> {
         None
+    }
+}
+
+impl ApiTransport for BTreeMap<String, Channel> {
+    fn channel(&self, url: &str) -> Option<Channel> {
+        self.get(url).cloned()
     }
 }
 
@@ -240,11 +260,7 @@ fn build_channel(config: &ApiConfig, url: &str) -> Result<Channel, ConfigError> 
         return Err(bad_endpoint("must start with https://".into()));
     };
     let tcp = kontiki_proto::socket::connector(Duration::from_secs(2));
-    Ok(Channel::new(
-        endpoint
-            .connect_with_connector_lazy(tcp)
-            .map_err(ChannelError::new),
-    ))
+    Ok(boxed(endpoint.connect_with_connector_lazy(tcp)))
 }
 
 pub type SharedTransport = Arc<dyn ApiTransport>;

@@ -10,18 +10,21 @@ use clap::Args;
 use kontiki_proto::client::ClientTls;
 use kontiki_store::snapshot::fetch::RemoteStore;
 
+use super::select::announce_default_store;
 use crate::host::files::read_file;
+
+const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
 
 /// The endpoints of a store and the credentials for it.
 #[derive(Debug, Args)]
 pub struct RemoteArgs {
     /// Comma-separated store endpoints (HOST:PORT or URL). If one fails, the next is tried
+    /// [default: http://127.0.0.1:2379]
     #[arg(
         long,
         global = true,
         value_name = "LIST",
         value_delimiter = ',',
-        default_value = "http://127.0.0.1:2379",
         env = "ETCDCTL_ENDPOINTS"
     )]
     endpoints: Vec<String>,
@@ -88,6 +91,10 @@ pub struct Credentials {
 impl RemoteArgs {
     /// Validates the flags and reads the files that they refer to.
     pub fn open(&self) -> Result<RemoteStore> {
+        if self.endpoints.is_empty() {
+            announce_default_store(DEFAULT_ENDPOINT);
+            return self.credentials.open(&[DEFAULT_ENDPOINT.into()]);
+        }
         self.credentials.open(&self.endpoints)
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use kontiki_client::connector::{Connector, client_tls};
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dial::DialOptions;
 use kontiki_proto::machine as pb;
@@ -19,8 +20,7 @@ use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Response, Status};
 
 use super::known_epoch::EpochFilter;
-use super::kubeconfig::{Kubeconfig, default_kubeconfig_paths};
-use super::rest::KubeArgs;
+use super::select::KubeArgs;
 use crate::pki::ca_pin::CaPin;
 
 /// The TLS server name to verify, regardless of the address that is dialed. Every server's
@@ -248,16 +248,13 @@ impl FailoverClient {
 
 /// Returns a client for all servers of the kubeconfig's cluster, and the servers' advertised URLs.
 pub async fn connect(kube: &KubeArgs) -> Result<(FailoverClient, Vec<String>)> {
-    let files = kube
-        .kubeconfig
-        .clone()
-        .map_or_else(default_kubeconfig_paths, |file| vec![file]);
-    let context = Kubeconfig::read(&files)?.context(kube.context.as_deref())?;
+    let connector = Connector::new(kube.select()?)?;
+    let credentials = connector.credentials().await?;
     let client = FailoverClient {
-        dial: context.dial,
-        ..FailoverClient::with_ca([], &context.tls)?
+        dial: connector.dial,
+        ..FailoverClient::with_ca([], &client_tls(&credentials))?
     };
-    let mut client = client.with_servers(context.servers)?;
+    let mut client = client.with_servers(connector.servers)?;
     let (first, cluster) = client.describe().await?;
     Ok((
         client.with_servers([first].into_iter().chain(server_urls(&cluster)))?,

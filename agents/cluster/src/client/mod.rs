@@ -1,8 +1,7 @@
 //! Clients of a running cluster, and the flags and files that tell them where it is.
 //!
-//! - `kubeconfig`: finds and merges kubeconfig files, and resolves a context.
-//! - `kubeconfig_edit`: adds entries to a kubeconfig file.
-//! - `rest`: a minimal Kubernetes REST client.
+//! - `select`: decides which cluster a command uses.
+//! - `webhook_config`: reads the kubeconfig of a webhook.
 //! - `manifests`: reads objects from files.
 //! - `etcd`: the endpoint and credential flags for a store.
 //! - `members`: the store's membership API.
@@ -16,10 +15,11 @@ pub mod cert_manager;
 pub mod elections;
 pub mod etcd;
 pub(crate) mod known_epoch;
-pub(crate) mod kubeconfig;
 pub mod kubeconfig_edit;
 pub mod machines;
 pub mod manifests;
 pub mod members;
 pub mod network;
 pub mod rest;
+pub mod select;
+pub(crate) mod webhook_config;

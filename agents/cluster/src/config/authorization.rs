@@ -9,7 +9,7 @@ use clap::Args;
 use kontiki_apiserver::{AuthorizationSettings, AuthorizationWebhookSettings, RemoteSettings};
 use kontiki_machinery::duration_flags::parse_duration_or_nanos;
 
-use crate::client::kubeconfig::Kubeconfig;
+use crate::client::webhook_config::WebhookConfig;
 
 const HEADING: &str = "Authorization";
 
@@ -78,7 +78,7 @@ pub(super) struct AuthorizationArgs {
 
 pub(super) fn load_webhook_config(kubeconfig: &Path) -> Result<RemoteSettings> {
     let files = [kubeconfig.to_owned()];
-    let config = Kubeconfig::read(&files)?;
+    let config = WebhookConfig::read(&files)?;
     if let Some(user) = config.missing_user() {
         tracing::warn!(
             kubeconfig = %kubeconfig.display(),
@@ -87,10 +87,10 @@ pub(super) fn load_webhook_config(kubeconfig: &Path) -> Result<RemoteSettings> {
         );
     }
     let settings = config
-        .webhook()
+        .settings()
         .with_context(|| format!("{} is not a valid webhook kubeconfig", kubeconfig.display()))?;
     let reload = move || {
-        let settings = Kubeconfig::read(&files).and_then(|config| config.webhook());
+        let settings = WebhookConfig::read(&files).and_then(|config| config.settings());
         settings.map_err(|e| format!("{}: {e:#}", files[0].display()).into())
     };
     Ok(RemoteSettings {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_client::kubeconfig::set_context;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb::StatusRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -19,6 +20,7 @@ use super::server_host::{self, PortCheck};
 use crate::backup::restore::DOWNLOAD_FILE;
 use crate::backup::target::check_unused;
 use crate::client::machines::FailoverClient;
+use crate::client::select::DEFAULT_CONTEXT;
 use crate::config::check::check_server_files;
 use crate::config::file::Settings;
 use crate::config::server::{InitialClusterState, ServerArgs};
@@ -332,17 +334,12 @@ fn write_client_configs(
         "server": local_url("https", args.listen_api),
         "certificate-authority": LeafCert::ADMIN.ca_file(dir),
     });
-    let kubeconfig = json!({
-        "apiVersion": "v1",
-        "kind": "Config",
-        "clusters": [{ "name": "kontiki", "cluster": cluster }],
-        "users": [{
-            "name": "admin",
-            "user": { "client-certificate": admin.cert, "client-key": admin.key },
-        }],
-        "contexts": [{ "name": "kontiki", "context": { "cluster": "kontiki", "user": "admin" } }],
-        "current-context": "kontiki",
+    let user = json!({ "client-certificate": admin.cert, "client-key": admin.key });
+    let mut kubeconfig = json!({
+        "current-context": DEFAULT_CONTEXT,
+        "users": [{ "name": "admin", "user": user }],
     });
+    set_context(&mut kubeconfig, DEFAULT_CONTEXT, &cluster, "admin");
     write_private(
         &installer.file.path.with_file_name("kubeconfig"),
         &format!("{kubeconfig:#}\n"),

@@ -2,13 +2,35 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use kontiki_cluster::client::rest::{ApiError, KubeClient, Method};
 use serde_json::json;
 
 use super::load::{FLOOD_USERS, LoadArgs, PodLoad, Workload};
 use super::metrics::server_usage;
 use crate::process::procfs::ProcessUsage;
+
+/// Creates a namespace for a benchmark and returns its name, which is generated if `name` is
+/// `None`.
+pub(super) async fn create_namespace(kube: &KubeClient, name: Option<&str>) -> Result<String> {
+    let metadata = name.map_or_else(
+        || json!({"generateName": "bench-"}),
+        |name| json!({"name": name}),
+    );
+    let created = kube
+        .send(
+            Method::POST,
+            "/api/v1/namespaces",
+            &json!({"metadata": metadata}),
+        )
+        .await?;
+    let namespace = created["metadata"]["name"]
+        .as_str()
+        .context("the new namespace has no name")?
+        .to_owned();
+    eprintln!("using namespace {namespace}; delete it if the benchmark is interrupted");
+    Ok(namespace)
+}
 
 /// A measured API server, with the namespace that the benchmark created on it.
 pub(super) struct TargetServer {
@@ -24,7 +46,7 @@ impl TargetServer {
         name: Option<&str>,
         etcd_pid: Option<u32>,
     ) -> Result<Self> {
-        let namespace = kube.create_namespace(name).await?;
+        let namespace = create_namespace(&kube, name).await?;
         let target = Self {
             kube,
             namespace,

@@ -114,7 +114,7 @@ impl Load {
         pods_only: bool,
     ) -> Result<()> {
         let is_kontiki = is_kontiki(&self.api.kube).await?;
-        let kube = self.api.kube.without_read_timeout()?;
+        let kube = self.api.kube.without_read_timeout();
         let mut started = 0;
         while self.tracker.nodes.get() < u64::from(count) {
             if started < count && u64::from(started) < self.tracker.nodes.get() + CONCURRENCY as u64

@@ -1,0 +1,185 @@
+//! Connects to the servers of a kubeconfig's context, and renews its credentials when they expire.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use http::HeaderMap;
+use jiff::Timestamp;
+use kontiki_proto::client::ClientTls;
+use kontiki_proto::dial::DialOptions;
+use kontiki_proto::trust::Trusted;
+use kontiki_sdk::credentials::{self, Caller, Credentials};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::sync::Mutex;
+use tonic::metadata::MetadataMap;
+use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
+use tower::ServiceExt as _;
+
+use crate::kubeconfig::{self, Context};
+use crate::transport::{self, Channel};
+
+/// A server that does not accept a connection within this time is skipped.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The servers of a cluster, and the credentials for them.
+pub struct Connector {
+    pub servers: Vec<String>,
+    pub dial: DialOptions,
+    /// Where the credentials come from, unless they are fixed.
+    context: Option<Context>,
+    /// The credentials, and when they expire.
+    cached: Mutex<(Arc<Credentials>, Timestamp)>,
+}
+
+impl Connector {
+    /// Creates a connector that loads the credentials when they are first needed.
+    pub fn new(context: Context) -> Result<Self> {
+        Ok(Self {
+            servers: context.servers.clone(),
+            dial: kubeconfig::dial_options(&context.cluster)?,
+            context: Some(context),
+            cached: Mutex::new((Arc::default(), Timestamp::MIN)),
+        })
+    }
+
+    pub(crate) fn fixed(servers: Vec<String>, tls: &ClientTls) -> Result<Self> {
+        ensure!(!servers.is_empty(), "a client needs at least one server");
+        let credentials = Credentials {
+            ca: tls.ca_pem.clone(),
+            identity: tls.identity.clone(),
+            authorization: None,
+        };
+        Ok(Self {
+            servers,
+            dial: DialOptions::default(),
+            context: None,
+            cached: Mutex::new((Arc::new(credentials), Timestamp::MAX)),
+        })
+    }
+
+    /// Returns valid credentials. The pointer stays the same until they change.
+    pub async fn credentials(&self) -> Result<Arc<Credentials>> {
+        let (cached, expires) = &mut *self.cached.lock().await;
+        if let Some(context) = &self.context
+            && *expires <= Timestamp::now()
+        {
+            let loaded;
+            (loaded, *expires) = Box::pin(credentials::load(context, Caller::Person)).await?;
+            if loaded != **cached {
+                *cached = Arc::new(loaded);
+            }
+        }
+        Ok(cached.clone())
+    }
+
+    pub(crate) fn endpoint(&self, url: &str, credentials: &Credentials) -> Result<Endpoint> {
+        let mut config = ClientTlsConfig::new();
+        if let Some((cert, key)) = &credentials.identity {
+            config = config.identity(Identity::from_pem(cert, key));
+        }
+        let verifier = server_verifier(&credentials.ca, &self.dial)?;
+        Ok(kontiki_proto::client::endpoint(url, None)?
+            .tls_config_with_verifier(config, verifier)?)
+    }
+
+    /// Returns the URL of each server, and a channel that connects on first use. The channels keep
+    /// the current credentials.
+    pub async fn channels(
+        &self,
+        configure: impl Fn(Endpoint) -> Endpoint,
+    ) -> Result<Vec<(String, Channel)>> {
+        let credentials = self.credentials().await?;
+        let open = |url: &String| {
+            let channel = configure(self.endpoint(url, &credentials)?)
+                .connect_with_connector_lazy(self.dial.connector(CONNECT_TIMEOUT));
+            let headers = headers(&credentials);
+            let authenticate = move |mut request: http::Request<_>| {
+                request.headers_mut().extend(headers.clone());
+                request
+            };
+            let channel = transport::boxed(channel).map_request(authenticate);
+            Ok((url.clone(), Channel::new(channel)))
+        };
+        self.servers.iter().map(open).collect()
+    }
+}
+
+pub fn client_tls(credentials: &Credentials) -> ClientTls {
+    ClientTls {
+        ca_pem: credentials.ca.clone(),
+        identity: credentials.identity.clone(),
+    }
+}
+
+pub(crate) fn headers(credentials: &Credentials) -> HeaderMap {
+    let mut metadata = MetadataMap::new();
+    if let Some(value) = &credentials.authorization {
+        metadata.insert("authorization", value.clone());
+    }
+    metadata.into_headers()
+}
+
+fn server_verifier(ca_pem: &[u8], dial: &DialOptions) -> Result<Arc<dyn ServerCertVerifier>> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    Ok(dial.verifier(Trusted::from_pem(ca_pem, provider)?.servers()?))
+}
+
+/// Builds an HTTPS client with this CA bundle and client certificate.
+pub fn https_client(
+    tls: &ClientTls,
+    dial: &DialOptions,
+    read_timeout: Option<Duration>,
+) -> Result<reqwest::Client> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?;
+    let config = config
+        .dangerous()
+        .with_custom_certificate_verifier(server_verifier(&tls.ca_pem, dial)?);
+    let config = match &tls.identity {
+        Some((cert, key)) => config.with_client_auth_cert(
+            CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>()?,
+            PrivateKeyDer::from_pem_slice(key)?,
+        )?,
+        None => config.with_no_client_auth(),
+    };
+    let mut client = reqwest::Client::builder()
+        .use_preconfigured_tls(config)
+        .no_proxy()
+        .user_agent("kontiki");
+    if let Some(proxy) = &dial.proxy {
+        client = client.proxy(reqwest::Proxy::all(proxy.url())?);
+    }
+    if let Some(timeout) = read_timeout {
+        client = client.read_timeout(timeout);
+    }
+    Ok(client.connect_timeout(CONNECT_TIMEOUT).build()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn plugin_runs_again_only_after_its_credential_expires() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, output] = ["config", "output"].map(|name| dir.path().join(name));
+        let cluster = json!({"server": "https://a", "certificate-authority-data": "Q0E="});
+        let user = json!({"exec": {"command": "cat", "args": [output]}});
+        std::fs::write(&path, kubeconfig::render("a", &cluster, &user, "")).unwrap();
+        let context = kubeconfig::load(&[path]).unwrap().context(None).unwrap();
+        let connector = Connector::new(context).unwrap();
+        for (token, year, expected) in [("a", 1970, "a"), ("b", 9000, "b"), ("c", 9000, "b")] {
+            let expires = format!("{year}-01-01T00:00:00Z");
+            let credential = json!({"status": {"token": token, "expirationTimestamp": expires}});
+            std::fs::write(&output, credential.to_string()).unwrap();
+            let headers = headers(&connector.credentials().await.unwrap());
+            assert_eq!(headers["authorization"], format!("Bearer {expected}"));
+        }
+    }
+}
