@@ -28,8 +28,11 @@ fn compile(rustc: &str, target: &str, out: &Path) -> Result<(), Box<dyn std::err
         "-Cstrip=symbols",
         "-Ctarget-feature=+crt-static",
     ];
+    // Cargo sets the variable if the target has its own linker, as in a cross build.
+    let linker = std::env::var("RUSTC_LINKER").ok();
     let output = Command::new(rustc)
         .args(options)
+        .args(linker.map(|linker| format!("-Clinker={linker}")))
         .args(["--target", target, "-o"])
         .arg(out)
         .arg(DEMO_SOURCE)
