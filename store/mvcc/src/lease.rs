@@ -5,8 +5,9 @@
 
 use bytes::Bytes;
 use kontiki_base::ids::{LeaseId, LogIndex};
+use kontiki_base::invariant::Invariant;
 use kontiki_base::kv::KvError;
-use kontiki_base::mutant;
+use kontiki_base::{check, mutant};
 
 use crate::storage::state::ReadError;
 use crate::storage::view::{Space, View, ViewError};
@@ -124,6 +125,12 @@ pub(crate) fn revoke(writer: &mut Writer<'_>, id: LeaseId) -> Result<(), ReadErr
             )
             .into());
         };
+        check!(
+            Invariant::LeaseHonored,
+            meta.lease == id,
+            "revoking lease {id} deletes a key of lease {}",
+            meta.lease
+        );
         to_delete.push((key, meta));
     }
     // Mutant M61: revoking a lease leaves one of its keys behind.

@@ -162,7 +162,7 @@ impl Engine for SimEngine {
             });
         }
         let mut inner = self.lock();
-        kontiki_base::check!(
+        kontiki_base::require!(
             Invariant::AppliedForward,
             applied.pos.index >= inner.mark.pos.index,
             "{:?} after {:?}",

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::{LeaseId, LogIndex, Term};
-use kontiki_base::mutant;
+use kontiki_base::invariant::Invariant;
+use kontiki_base::{check, mutant};
 use kontiki_mvcc::lease::Lease;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -227,8 +228,14 @@ impl LeaseTracker {
             .take(limit)
             .copied()
             .collect();
-        for entry in &due {
-            state.check_queue.remove(entry);
+        for &(time, id) in &due {
+            state.check_queue.remove(&(time, id));
+            let lease = state.leases.get(&id);
+            check!(
+                Invariant::LeaseHonored,
+                lease.is_some_and(|lease| lease.expiry <= now),
+                "lease {id} expires at {now:?}, but is {lease:?}"
+            );
         }
         let due = due
             .into_iter()
@@ -278,6 +285,11 @@ impl LeaderState {
             self.check_queue.remove(&(old.next_check, id));
         }
         self.check_queue.insert((expiry, id));
+        check!(
+            Invariant::QueueIndexed,
+            self.check_queue.len() <= self.leases.len(),
+            "there are more lease timers than leases"
+        );
     }
 
     fn remove(&mut self, id: LeaseId) {

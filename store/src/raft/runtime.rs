@@ -12,6 +12,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::time::Duration;
 
+use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_proto::process;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use tokio::time::Instant;
@@ -40,12 +41,10 @@ impl RaftRng {
             // Seeded by the operating system, and different at every call.
             return std::hash::RandomState::new().build_hasher().finish();
         };
-        // SplitMix64 (Steele, Lea, Flood 2014).
-        let state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        SEED.set(Some(state));
-        let z = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        let mut rng = SplitMix64(state);
+        let value = rng.next_u64();
+        SEED.set(Some(rng.0));
+        value
     }
 }
 

@@ -9,7 +9,9 @@ use std::io::Write;
 use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
+use kontiki_base::check;
 use kontiki_base::ids::Revision;
+use kontiki_base::invariant::Invariant;
 use kontiki_mvcc::keys::{KeyVersion, RevisionStamp};
 use kontiki_mvcc::{Space, View, ViewError, keys};
 use kontiki_proto::etcd::mvccpb::KeyValue;
@@ -196,6 +198,11 @@ fn write_versions<W: Write>(view: &dyn View, tree: &mut Tree<'_, W>) -> Result<(
         last = stamp.main;
     }
     let revision = kontiki_mvcc::current_revisions(view)?.revision;
+    check!(
+        Invariant::SnapshotRevisions,
+        last <= revision && compact <= revision,
+        "a snapshot of revision {revision} has a change at {last}, and is compacted at {compact}"
+    );
     if last < revision {
         // The revision was bumped without a write, as a restore does. etcd derives its revision
         // from the last record, so write a placeholder.

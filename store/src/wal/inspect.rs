@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_machinery::splitmix::SplitMix64;
 use parking_lot::Mutex;
 
 use super::record::{self, Record, SegmentHeader, Tail};
@@ -113,7 +114,7 @@ fn dry_run_recovery(disk: Arc<ReadOnlyDisk>) -> Result<(WalStatus, Arc<SharedSta
         ..WalOptions::default()
     };
     let shared = Arc::new(SharedState::new(options.tail_bytes));
-    recovery::open(disk, options, shared.clone(), 0, false)?;
+    recovery::open(disk, options, shared.clone(), SplitMix64(0), false)?;
     Ok((shared.status(), shared))
 }
 

@@ -74,6 +74,7 @@ pub use fsync_meter::FsyncMeter;
 use kontiki_base::env::Env;
 use kontiki_base::ids::{LogIndex, LogPos, Term};
 use kontiki_base::limits;
+use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_proto::trace::TraceContext;
 pub use record::{Vote, WalEntry};
 pub use state::{DiskRead, WalRead};
@@ -253,7 +254,13 @@ impl Wal {
         let latency_disk = Arc::clone(&disk);
         let shared = Arc::new(SharedState::new(options.tail_bytes));
         let in_background = matches!(runner, WalRunner::Thread);
-        let writer = recovery::open(disk, options.clone(), shared.clone(), seed, in_background)?;
+        let writer = recovery::open(
+            disk,
+            options.clone(),
+            shared.clone(),
+            SplitMix64(seed),
+            in_background,
+        )?;
         let (jobs, queue) = mpsc::channel(limits::MAX_WAL_QUEUE);
         match runner {
             WalRunner::Thread => {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use kontiki_base::ids::{LogIndex, LogPos};
+use kontiki_machinery::splitmix::SplitMix64;
 
 use super::record::{Record, SEGMENT_HEADER_BYTES, SegmentHeader, Tail, Vote, segment_name};
 use super::spare::SparePool;
@@ -58,7 +59,7 @@ pub(super) fn open(
     disk: Arc<dyn WalDisk>,
     options: WalOptions,
     shared: Arc<SharedState>,
-    mut rng_state: u64,
+    mut rng: SplitMix64,
     in_background: bool,
 ) -> Result<WalWriter, WalError> {
     let (numbers, spares) = list_segments(&*disk, &options)?;
@@ -79,13 +80,7 @@ pub(super) fn open(
     unconfirmed.iter().try_for_each(UnconfirmedWrite::rewrite)?;
     let active = match active {
         Some(active) => active,
-        None => create_first_segment(
-            &*disk,
-            &options,
-            &spares,
-            &shared,
-            next_seed(&mut rng_state),
-        )?,
+        None => create_first_segment(&*disk, &options, &spares, &shared, next_seed(&mut rng))?,
     };
     shared.set_recovered_status(WalStatus {
         purged: replay.purged,
@@ -108,7 +103,7 @@ pub(super) fn open(
         spares,
         spare_prepared_for: None,
         in_background,
-        rng_state,
+        rng,
         buffer: BytesMut::new(),
         location_updates: Vec::new(),
         written_commit_hint: replay.committed,

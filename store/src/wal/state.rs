@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use kontiki_base::ids::{LogIndex, LogPos, Term};
+use kontiki_base::invariant::Invariant;
+use kontiki_base::require;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::record::{self, Record, Vote, WalEntry};
@@ -208,10 +210,13 @@ impl SharedState {
         state.submitted += 1;
         let job_id = state.submitted;
         for entry in entries {
-            assert_eq!(
-                entry.pos.index.get(),
-                state.status.last.index.get() + 1,
-                "appended entries must be contiguous"
+            let last = state.status.last;
+            // Recovery would reject the WAL as corrupt.
+            require!(
+                Invariant::LogInOrder,
+                entry.pos.index == last.index.next() && entry.pos.term >= last.term,
+                "{:?} is appended after {last:?}",
+                entry.pos
             );
             state.status.last = entry.pos;
             state.tail_bytes += entry.body.len();
@@ -387,10 +392,11 @@ impl State {
                 if self.locations.is_empty() {
                     self.first_location_index = index.get();
                 }
-                assert_eq!(
-                    index.get(),
-                    self.first_location_index + self.locations.len() as u64,
-                    "the writer reports entry locations in order"
+                let expected = self.first_location_index + self.locations.len() as u64;
+                require!(
+                    Invariant::WalLayout,
+                    index.get() == expected,
+                    "entry {index} would be read as entry {expected}"
                 );
                 self.locations.push_back(location);
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_base::ids::{LogIndex, LogPos, MemberId, Term};
+use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_proto::env::SystemEnv;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -33,13 +34,6 @@ fn pos(term: u64, index: u64) -> LogPos {
         term: Term::new(term),
         index: LogIndex::new(index),
     }
-}
-
-/// SplitMix64.
-fn random(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let z = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) >> 11
 }
 
 #[derive(Clone, Debug)]
@@ -90,36 +84,36 @@ impl Model {
     }
 
     /// Generates a random operation that Raft could issue in this state.
-    fn next_op(&self, seed: &mut u64) -> Op {
-        let term = self.last.term.get().max(1) + u64::from(random(seed).is_multiple_of(10));
+    fn next_op(&self, rng: &mut SplitMix64) -> Op {
+        let term = self.last.term.get().max(1) + u64::from(rng.next_u53().is_multiple_of(10));
         let purged = self.purged.index.get();
         let last = self.last.index.get();
-        match random(seed) % 10 {
+        match rng.next_u53() % 10 {
             0 => Op::Vote(Vote {
                 term: Term::new(term),
-                member: MemberId::new(random(seed) % 3 + 1),
-                committed: random(seed).is_multiple_of(2),
+                member: MemberId::new(rng.next_u53() % 3 + 1),
+                committed: rng.next_u53().is_multiple_of(2),
             }),
             1 if last > purged => {
-                Op::Truncate(self.pos_at(purged + random(seed) % (last - purged)))
+                Op::Truncate(self.pos_at(purged + rng.next_u53() % (last - purged)))
             }
             2 if last > purged => {
-                Op::Purge(self.pos_at(purged + 1 + random(seed) % (last - purged)))
+                Op::Purge(self.pos_at(purged + 1 + rng.next_u53() % (last - purged)))
             }
-            3 if random(seed).is_multiple_of(4) => {
-                Op::Purge(pos(term, last + 1 + random(seed) % 20))
+            3 if rng.next_u53().is_multiple_of(4) => {
+                Op::Purge(pos(term, last + 1 + rng.next_u53() % 20))
             }
             _ => {
-                let count = random(seed) % 5 + 1;
-                let entry = |i, seed: &mut u64| {
-                    let body = vec![(i % 251) as u8; (random(seed) % 1500) as usize];
+                let count = rng.next_u53() % 5 + 1;
+                let entry = |i, rng: &mut SplitMix64| {
+                    let body = vec![(i % 251) as u8; (rng.next_u53() % 1500) as usize];
                     WalEntry {
                         pos: pos(term, last + 1 + i),
                         kind: (i % 3) as u8,
                         body: body.into(),
                     }
                 };
-                Op::Append((0..count).map(|i| entry(i, seed)).collect())
+                Op::Append((0..count).map(|i| entry(i, rng)).collect())
             }
         }
     }
@@ -189,20 +183,20 @@ async fn run_workload(
     wal: &Wal,
     mut model: Model,
     ops: usize,
-    seed: &mut u64,
+    rng: &mut SplitMix64,
 ) -> (Vec<Model>, usize) {
     let mut models = vec![model.clone()];
     let mut acked = 0;
     let mut in_flight = std::collections::VecDeque::new();
     for _ in 0..ops {
-        let op = model.next_op(seed);
+        let op = model.next_op(rng);
         for step in steps(&op) {
             model.apply(&step);
             models.push(model.clone());
         }
         in_flight.push_back((models.len() - 1, submit(wal, op).await));
         // Keep up to three operations in flight.
-        while in_flight.len() > 3 || (!in_flight.is_empty() && random(seed).is_multiple_of(4)) {
+        while in_flight.len() > 3 || (!in_flight.is_empty() && rng.next_u53().is_multiple_of(4)) {
             let (step, result) = in_flight.pop_front().unwrap();
             match result.await.unwrap() {
                 Ok(()) => acked = step,
@@ -241,9 +235,9 @@ fn assert_recovered(recovered: &Model, models: &[Model], acked: usize, context: 
 
 async fn crash_and_check(seed: u64, cut: u64) -> bool {
     let disk = SimDisk::new();
-    let mut rng_state = seed ^ (cut << 32);
+    let mut rng = SplitMix64(seed ^ (cut << 32));
     disk.fail_after(cut);
-    let mut ops = seed;
+    let mut ops = SplitMix64(seed);
     let (models, acked, finished) = match open_sim(&disk, seed) {
         Ok(wal) => {
             let (models, acked) = run_workload(&wal, Model::default(), 40, &mut ops).await;
@@ -252,9 +246,9 @@ async fn crash_and_check(seed: u64, cut: u64) -> bool {
         }
         Err(_) => (vec![Model::default()], 0, false),
     };
-    disk.crash(|| random(&mut rng_state));
+    disk.crash(|| rng.next_u53());
     // Cut the power a second time, during recovery or soon after.
-    let second_cut = random(&mut rng_state) % 12;
+    let second_cut = rng.next_u53() % 12;
     disk.fail_after(second_cut);
     if let Ok(wal) = open_sim(&disk, seed + 1) {
         let recovered = observe(&wal);
@@ -266,7 +260,7 @@ async fn crash_and_check(seed: u64, cut: u64) -> bool {
         );
         let (models, acked) = run_workload(&wal, recovered, 10, &mut ops).await;
         drop(wal);
-        disk.crash(|| random(&mut rng_state));
+        disk.crash(|| rng.next_u53());
         let wal = open_sim(&disk, seed + 2)
             .unwrap_or_else(|e| panic!("seed {seed} cut {cut} second cut {second_cut}: {e}"));
         assert_recovered(
@@ -276,7 +270,7 @@ async fn crash_and_check(seed: u64, cut: u64) -> bool {
             &format!("seed {seed} cut {cut} second cut {second_cut}"),
         );
     } else {
-        disk.crash(|| random(&mut rng_state));
+        disk.crash(|| rng.next_u53());
         let wal = open_sim(&disk, seed + 2)
             .unwrap_or_else(|e| panic!("seed {seed} cut {cut} in recovery: {e}"));
         assert_recovered(
@@ -726,10 +720,10 @@ fn sparse_spare_on_a_full_disk_can_be_activated_later() {
 async fn recovered_entries_survive_later_power_loss() {
     for (fsync_fails, seed) in (0..40).flat_map(|seed| [(false, seed), (true, seed)]) {
         let disk = SimDisk::new();
-        let mut rng_state = seed;
+        let mut rng = SplitMix64(seed);
         let before = fill_wal(&disk, 3 + seed % 7).await;
         let wal = open_sim(&disk, seed).unwrap();
-        let body = Bytes::from(vec![7; (random(&mut rng_state) % 900) as usize]);
+        let body = Bytes::from(vec![7; (rng.next_u53() % 900) as usize]);
         let entry = WalEntry {
             pos: pos(2, before.last.index.get() + 1),
             kind: 1,

@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use kontiki_base::ids::{LogIndex, LogPos};
-use kontiki_base::mutant;
+use kontiki_base::invariant::Invariant;
+use kontiki_base::{check, mutant, require};
+use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_proto::trace::{self, names};
 
 use super::record::{
@@ -107,8 +109,8 @@ pub(super) struct WalWriter {
     /// The number of the last segment for whose successor preallocation was started.
     pub(super) spare_prepared_for: Option<u64>,
     pub(super) in_background: bool,
-    /// State of the generator of segment checksum seeds.
-    pub(super) rng_state: u64,
+    /// The generator of segment checksum seeds.
+    pub(super) rng: SplitMix64,
     pub(super) buffer: BytesMut,
     pub(super) location_updates: Vec<LocationUpdate>,
     pub(super) written_commit_hint: LogPos,
@@ -162,6 +164,12 @@ impl WalWriter {
                 return false;
             }
             Ok(()) => {
+                require!(
+                    Invariant::AckedIsSynced,
+                    self.buffer.is_empty(),
+                    "{} staged bytes were not written",
+                    self.buffer.len()
+                );
                 if self.shared.set_disk_full(false) {
                     tracing::info!("disk space is available again; the WAL has resumed writes");
                 }
@@ -322,6 +330,12 @@ impl WalWriter {
         self.epoch += 1;
         self.written_commit_hint = committed;
         self.active.offset += self.buffer.len() as u64;
+        check!(
+            Invariant::WalLayout,
+            self.active.offset <= self.active.size,
+            "a batch ends at byte {}, beyond segment {number}",
+            self.active.offset
+        );
         self.shared
             .record_written(&self.location_updates, self.buffer.len() as u64);
         self.shared.record_synced(self.vote, self.last);
@@ -359,7 +373,7 @@ impl WalWriter {
         let next = self.active.number + 1;
         let header = SegmentHeader {
             number: next,
-            seed: next_seed(&mut self.rng_state),
+            seed: next_seed(&mut self.rng),
             // The seal takes one batch.
             epoch: self.epoch + 1,
             vote: self.vote,
@@ -485,13 +499,9 @@ fn fsync_spans(jobs: &[Job]) -> Vec<tracing::Span> {
     appends().flat_map(|(_, traced)| traced).map(span).collect()
 }
 
-/// Returns the upper half of the next SplitMix64 output (Steele, Lea, Flood 2014).
-pub(super) fn next_seed(state: &mut u64) -> u32 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    ((z ^ (z >> 31)) >> 32) as u32
+/// Returns the checksum seed for a new segment.
+pub(super) fn next_seed(rng: &mut SplitMix64) -> u32 {
+    (rng.next_u64() >> 32) as u32
 }
 
 /// Durably turns a spare file, or a new file, into the segment that `header` describes. Returns the

@@ -7,9 +7,10 @@ use std::sync::{Arc, OnceLock};
 
 use kontiki_base::env::{Env, Task};
 use kontiki_base::ids::Revision;
+use kontiki_base::invariant::Invariant;
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{Event, KvError};
-use kontiki_base::{WatchId, limits, mutant};
+use kontiki_base::{WatchId, check, limits, mutant};
 use kontiki_mvcc::View;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
@@ -332,6 +333,13 @@ impl WatchHub {
                 });
                 return false;
             };
+            check!(
+                Invariant::WatchInOrder,
+                batch.first > registry.dispatched,
+                "revision {} is dispatched after {}",
+                batch.first,
+                registry.dispatched
+            );
             registry.next_seq = batch.seq + 1;
             self.dispatch(&mut registry, &batch);
             registry.dispatched = batch.revision;
@@ -481,7 +489,12 @@ impl Registry {
                 watches: BTreeMap::new(),
             }
         });
-        entry.watches.insert(watch_entry.watch, range.clone());
+        let replaced = entry.watches.insert(watch_entry.watch, range.clone());
+        check!(
+            Invariant::WatchInOrder,
+            replaced.is_none(),
+            "{watch_entry:?} would receive each event twice"
+        );
         self.watches.insert(range, watch_entry);
     }
 

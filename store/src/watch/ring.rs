@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kontiki_base::ids::Revision;
+use kontiki_base::invariant::Invariant;
 use kontiki_base::kv::{Event, KeyValue};
-use kontiki_base::mutant;
+use kontiki_base::{check, mutant};
 
 /// The events of one applied batch. It holds only complete revisions.
 #[derive(Debug)]
@@ -78,9 +79,15 @@ impl Ring {
             // notices it.
             self.next_seq += 1;
         }
-        if events.is_empty() {
+        let Some(newest) = events.last().map(|event| event.kv.mod_revision) else {
             return;
-        }
+        };
+        check!(
+            Invariant::WatchInOrder,
+            first == self.last.next() && newest == revision,
+            "events {first} to {newest} lead from revision {} to {revision}",
+            self.last
+        );
         self.last = revision;
         let bytes = events.iter().map(event_bytes).sum();
         let batch = EventBatch {

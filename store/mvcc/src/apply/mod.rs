@@ -14,9 +14,10 @@
 pub(crate) mod ops;
 pub mod txn;
 
-use kontiki_base::ids::LogPos;
+use kontiki_base::ids::{LogPos, Revision};
+use kontiki_base::invariant::Invariant;
 use kontiki_base::kv::KvError;
-use kontiki_base::mutant;
+use kontiki_base::{check, mutant};
 
 use crate::command::{Command, Outcome, Reply, validate};
 use crate::storage::state::{self, ReadError};
@@ -73,11 +74,42 @@ fn apply_command(
         Err(ReadError::View(error)) => return Err(error),
     };
     let (revision, events) = writer.finish();
-    Ok(Outcome {
+    let outcome = Outcome {
         reply,
         events,
         revision,
-    })
+    };
+    check_outcome(cmd, log_pos, begin.revision, &outcome);
+    Ok(outcome)
+}
+
+/// These checks are not fatal. All members would fail them alike, and again after every restart.
+fn check_outcome(cmd: &Command, log_pos: LogPos, before: Revision, outcome: &Outcome) {
+    let after = outcome.revision;
+    let is_consistent = match outcome.events.last() {
+        None => after == before,
+        Some(last) => {
+            outcome.reply.is_ok() && after == before.next() && last.kv.mod_revision == after
+        }
+    };
+    check!(
+        Invariant::OneRevisionPerCommand,
+        is_consistent,
+        "{log_pos:?} went from revision {before} to {after} with {} events and error {:?}",
+        outcome.events.len(),
+        outcome.reply.as_ref().err()
+    );
+    if let Command::Txn {
+        fence: Some(term), ..
+    }
+    | Command::LeaseExpire { term, .. } = cmd.inner()
+    {
+        check!(
+            Invariant::FencedWrites,
+            *term == log_pos.term || outcome.reply.is_err(),
+            "a command of term {term} was executed at {log_pos:?}"
+        );
+    }
 }
 
 fn execute(writer: &mut Writer<'_>, log_pos: LogPos, cmd: &Command) -> Result<Reply, ReadError> {

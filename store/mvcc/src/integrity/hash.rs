@@ -8,6 +8,7 @@
 use std::ops::Bound;
 
 use kontiki_base::ids::Revision;
+use kontiki_machinery::splitmix;
 
 use crate::compact::for_each_retained_version;
 use crate::storage::state::ReadError;
@@ -45,7 +46,7 @@ impl Hash64 {
 
     /// Adds a number.
     pub fn write_u64(&mut self, word: u64) {
-        self.0 = (self.0 ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.0 = (self.0 ^ word).wrapping_mul(splitmix::GOLDEN_GAMMA);
         self.0 ^= self.0 >> 29;
     }
 
@@ -81,10 +82,7 @@ impl Hash64 {
 
     /// Returns the hash. The SplitMix64 finalizer spreads the last words over all bits.
     pub fn finish(&self) -> u64 {
-        let mut hash = self.0;
-        hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        hash ^ (hash >> 31)
+        splitmix::mix(self.0)
     }
 }
 

@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 use kontiki_base::ids::{LeaseId, Revision};
+use kontiki_base::invariant::Invariant;
 use kontiki_base::kv::{Event, EventKind, KeyValue};
-use kontiki_base::mutant;
+use kontiki_base::{check, mutant, require};
 
 use super::keys::{self, KeyMeta, REVISION_LEN, RevisionStamp, SYS_REVISION};
 use super::state::Revisions;
@@ -88,7 +89,8 @@ impl<'a> Writer<'a> {
 
     /// Reverts all changes.
     pub(crate) fn roll_back(&mut self) {
-        assert!(
+        require!(
+            Invariant::OneRevisionPerCommand,
             self.undo.is_some() || self.sub == 0,
             "cannot roll back changes that were made without an undo log"
         );
@@ -135,7 +137,7 @@ impl<'a> Writer<'a> {
         lease: LeaseId,
         old_meta: Option<&KeyMeta>,
     ) {
-        let stamp = self.next_stamp();
+        let stamp = self.next_stamp(old_meta);
         let meta = match old_meta {
             Some(old_meta) => KeyMeta {
                 create_revision: old_meta.create_revision,
@@ -184,7 +186,7 @@ impl<'a> Writer<'a> {
 
     /// Writes a tombstone for a key whose current metadata is `old_meta`.
     pub(crate) fn delete_key(&mut self, key: Bytes, old_meta: &KeyMeta) {
-        let stamp = self.next_stamp();
+        let stamp = self.next_stamp(Some(old_meta));
         self.detach(old_meta.lease, &key);
         let records = keys::tombstone_records(&key, stamp);
         self.set(Space::Kv, records.kv_key, records.kv);
@@ -209,11 +211,17 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn next_stamp(&mut self) -> RevisionStamp {
+    fn next_stamp(&mut self, replaced: Option<&KeyMeta>) -> RevisionStamp {
         let stamp = RevisionStamp {
             main: self.initial.revision.next(),
             sub: self.sub,
         };
+        // Not fatal: a damaged record gets here, and the member must run to be rebuilt.
+        check!(
+            Invariant::KeyForward,
+            replaced.is_none_or(|old| old.modified < stamp),
+            "{stamp:?} replaces {replaced:?}"
+        );
         self.sub = self
             .sub
             .checked_add(1)

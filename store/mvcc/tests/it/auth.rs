@@ -685,7 +685,7 @@ fn permissions_are_not_checked_while_auth_is_disabled() {
 fn members_reach_same_state_with_random_auth_commands() {
     let mut enabled_steps = 0;
     for seed in 0..20 {
-        let mut choices = Choices::Seed(seed);
+        let mut choices = Choices::seeded(seed);
         let mut first = Store::default();
         let mut second = Store::default();
         for _ in 0..400 {

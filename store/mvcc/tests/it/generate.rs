@@ -10,6 +10,7 @@ use kontiki_base::kv::{
     Compare, CompareOp, CompareTarget, Consistency, DeleteReq, Op, PutReq, RangeReq, SortOrder,
     SortTarget, Txn,
 };
+use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_mvcc::auth::{Access, AuthCommand, AuthInfo, Permission};
 use kontiki_mvcc::{Alarm, AlarmKind, Command};
 
@@ -18,7 +19,7 @@ use crate::util::TERM;
 /// A source of random choices.
 pub(crate) enum Choices {
     /// An endless sequence from a seed (SplitMix64).
-    Seed(u64),
+    Seed(SplitMix64),
     /// The given numbers, followed by zeros.
     Tape(std::vec::IntoIter<u32>),
 }
@@ -42,16 +43,14 @@ const KEYS: &[&[u8]] = &[
 ];
 
 impl Choices {
+    pub(crate) fn seeded(seed: u64) -> Self {
+        Self::Seed(SplitMix64(seed))
+    }
+
     /// Returns a number in `0..n`.
     pub(crate) fn below(&mut self, n: u32) -> u32 {
         match self {
-            Self::Seed(seed) => {
-                *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-                let mut z = *seed;
-                z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-                z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-                ((z ^ (z >> 31)) % u64::from(n)) as u32
-            }
+            Self::Seed(rng) => rng.below(n.into()) as u32,
             Self::Tape(tape) => tape.next().unwrap_or(0) % n,
         }
     }

@@ -39,7 +39,7 @@ impl View for RecordingView<'_> {
 fn prefetch_keys_cover_all_point_lookups() {
     let mut store = Store::default();
     let mut revision = Revision(1);
-    let mut choices = Choices::Seed(7);
+    let mut choices = Choices::seeded(7);
     let mut lookup_count = 0;
     for index in 1..=20_000 {
         let command = choices.command(revision);

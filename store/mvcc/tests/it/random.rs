@@ -327,7 +327,7 @@ fn long_random_run_matches_model() {
 
 fn run_seed(seed: u64, steps: u64) -> u64 {
     let mut harness = Harness::new();
-    let mut choices = Choices::Seed(seed);
+    let mut choices = Choices::seeded(seed);
     for step in 0..steps {
         let result =
             std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| harness.step(&mut choices)));
@@ -370,7 +370,7 @@ proptest! {
     /// except the log index stored with a lease.
     #[test]
     fn batching_makes_no_difference(seed in any::<u64>()) {
-        let mut choices = Choices::Seed(seed);
+        let mut choices = Choices::seeded(seed);
         let mut revision = Revision(1);
         let commands: Vec<Command> = (0..600)
             .map(|_| {
@@ -418,7 +418,7 @@ fn apply_in_batches(commands: &[Command], size: usize) -> (MemView, Vec<Outcome>
 #[test]
 fn random_commands_cover_replies_and_errors() {
     let mut store = Store::default();
-    let mut choices = Choices::Seed(11);
+    let mut choices = Choices::seeded(11);
     let mut counts = std::collections::BTreeMap::<String, usize>::new();
     for _ in 0..20_000 {
         let revision = current_revisions(&store.view).unwrap().revision;

@@ -330,7 +330,7 @@ impl Engine for RocksEngine {
     fn commit(&self, batch: Batch, mark: AppliedMark) -> Result<(), EngineError> {
         let (_newest, handle) = self.lock_for_write()?;
         let previous = self.applied().pos;
-        kontiki_base::check!(
+        kontiki_base::require!(
             Invariant::AppliedForward,
             mark.pos.index >= previous.index,
             "{:?} after {:?}",

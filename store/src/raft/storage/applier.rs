@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use kontiki_base::ids::{LogIndex, LogPos};
+use kontiki_base::invariant::Invariant;
 use kontiki_base::kv::Event;
-use kontiki_base::{LeaseId, mutant};
+use kontiki_base::{LeaseId, check, mutant, require};
 use kontiki_mvcc::auth::AuthReply;
 use kontiki_mvcc::{Alarm, Batch, Command, Outcome, Overlay, Reply, View, ViewError};
 use kontiki_proto::trace::{self, names};
@@ -126,6 +127,15 @@ impl Applier {
         let spans: Vec<tracing::Span> = entries.iter().filter_map(apply_span).collect();
         for (entry, commands) in entries.into_iter().zip(commands) {
             let pos = types::pos(entry.log_id);
+            let previous = chunk
+                .results
+                .last()
+                .map_or(applied_index, |(pos, _)| pos.index);
+            require!(
+                Invariant::AppliedForward,
+                pos.index == previous.next(),
+                "{pos:?} is applied after entry {previous}"
+            );
             let result = match entry.payload {
                 Payload::Blank => None,
                 Payload::Membership(membership) => {
@@ -255,6 +265,13 @@ impl Applier {
     fn replace_state(&mut self, dir: &std::path::Path) -> io::Result<LogIndex> {
         self.sink.on_auth_changing();
         let mark = self.engine.replace_from(dir).map_err(io::Error::other)?;
+        let applied = self.applied.borrow().index;
+        check!(
+            Invariant::AppliedForward,
+            mark.pos.index >= applied,
+            "a state at {:?} replaces the one at entry {applied}",
+            mark.pos
+        );
         self.on_state_replaced(&mark)?;
         Ok(mark.pos.index)
     }

@@ -7,7 +7,8 @@ use std::sync::Weak;
 
 use futures::stream::{self, Stream};
 use kontiki_base::ids::{LogIndex, LogPos};
-use kontiki_base::{limits, mutant};
+use kontiki_base::invariant::Invariant;
+use kontiki_base::{check, limits, mutant, require};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
@@ -25,6 +26,8 @@ pub(crate) struct LogStore {
     inline: bool,
     /// Receives appended proposals for early prefetch.
     prefetcher: Weak<Prefetcher>,
+    /// The last entry that openraft has reported as committed since this member started.
+    committed: LogPos,
 }
 
 impl LogStore {
@@ -33,6 +36,7 @@ impl LogStore {
             wal,
             inline,
             prefetcher,
+            committed: LogPos::default(),
         }
     }
 
@@ -181,19 +185,23 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let vote = types::to_wal_vote(vote);
+        let stored = self.wal.status().vote;
+        require!(
+            Invariant::VoteForward,
+            stored.is_none_or(|stored| stored.term <= vote.term),
+            "{vote:?} replaces {stored:?}"
+        );
         let (done, result) = write_callback();
         // Mutant M02: the vote is not persisted.
-        mutant!(
-            "M02",
-            self.wal.vote(types::to_wal_vote(vote), done).await,
-            return Ok(())
-        );
+        mutant!("M02", self.wal.vote(vote, done).await, return Ok(()));
         // Mutant M03: the vote is acknowledged before it is fsynced.
         mutant!("M03", wait_for_write(result).await, Ok(()))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.wal.hint_committed(types::pos_or_zero(committed));
+        self.committed = types::pos_or_zero(committed);
+        self.wal.hint_committed(self.committed);
         Ok(())
     }
 
@@ -252,10 +260,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+        let after = types::pos_or_zero(last_log_id);
+        // Not fatal: if the disks of a quorum have lost entries, this member must follow them.
+        check!(
+            Invariant::CommittedStays,
+            after.index >= self.committed.index,
+            "truncating after {after:?}, but {:?} is committed",
+            self.committed
+        );
         let (done, result) = write_callback();
-        self.wal
-            .truncate(types::pos_or_zero(last_log_id), done)
-            .await;
+        self.wal.truncate(after, done).await;
         wait_for_write(result).await
     }
 

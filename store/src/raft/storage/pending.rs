@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_base::check;
 use kontiki_base::ids::{LogPos, MemberId, Term};
+use kontiki_base::invariant::Invariant;
 use kontiki_mvcc::Outcome;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -116,6 +118,12 @@ impl PendingProposals {
         if (origin.member, origin.boot_id) == (self.member, self.boot_id)
             && let Some(waiter) = table.waiters.remove(&origin.seq)
         {
+            check!(
+                Invariant::ProposalInTerm,
+                waiter.term == pos.term,
+                "a proposal for term {} was applied at {pos:?}",
+                waiter.term
+            );
             drop(waiter.sender.send(Ok(outcomes)));
         }
     }

@@ -20,9 +20,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_base::ids::Revision;
 use kontiki_base::kv::KvError;
+use kontiki_machinery::splitmix::SplitMix64;
 use parking_lot::Mutex;
 
-use super::sim_cluster::{SimCluster, next_random, put, read, write};
+use super::sim_cluster::{SimCluster, put, read, write};
 use crate::raft::{Consensus, RaftNode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,9 +52,9 @@ struct Shared {
 }
 
 impl Shared {
-    fn pick_node(&self, seed: &mut u64) -> Option<Arc<RaftNode>> {
+    fn pick_node(&self, rng: &mut SplitMix64) -> Option<Arc<RaftNode>> {
         let nodes = self.nodes.lock();
-        nodes[(next_random(seed) % nodes.len() as u64) as usize].clone()
+        nodes[(rng.next_u53() % nodes.len() as u64) as usize].clone()
     }
 
     fn is_stopped(&self) -> bool {
@@ -61,15 +62,15 @@ impl Shared {
     }
 }
 
-async fn run_writer(shared: Arc<Shared>, writer_id: u64, mut seed: u64) {
+async fn run_writer(shared: Arc<Shared>, writer_id: u64, mut rng: SplitMix64) {
     let mut n = 0;
     while !shared.is_stopped() {
-        tokio::time::sleep(Duration::from_millis(next_random(&mut seed) % 60)).await;
-        let Some(node) = shared.pick_node(&mut seed) else {
+        tokio::time::sleep(Duration::from_millis(rng.next_u53() % 60)).await;
+        let Some(node) = shared.pick_node(&mut rng) else {
             continue;
         };
         n += 1;
-        let keys: Vec<String> = (0..next_random(&mut seed) % 3 + 1)
+        let keys: Vec<String> = (0..rng.next_u53() % 3 + 1)
             .map(|i| format!("w{writer_id}-{n}-{i}"))
             .collect();
         shared
@@ -77,7 +78,7 @@ async fn run_writer(shared: Arc<Shared>, writer_id: u64, mut seed: u64) {
             .lock()
             .writes
             .extend(keys.iter().map(|k| (k.clone(), WriteOutcome::Unknown)));
-        let value = "v".repeat((next_random(&mut seed) % 900) as usize);
+        let value = "v".repeat((rng.next_u53() % 900) as usize);
         let outcome = node
             .propose(keys.iter().map(|k| put(k, &value)).collect(), None)
             .await;
@@ -95,10 +96,10 @@ async fn run_writer(shared: Arc<Shared>, writer_id: u64, mut seed: u64) {
     }
 }
 
-async fn run_reader(shared: Arc<Shared>, mut seed: u64) {
+async fn run_reader(shared: Arc<Shared>, mut rng: SplitMix64) {
     while !shared.is_stopped() {
-        tokio::time::sleep(Duration::from_millis(next_random(&mut seed) % 80)).await;
-        let Some(node) = shared.pick_node(&mut seed) else {
+        tokio::time::sleep(Duration::from_millis(rng.next_u53() % 80)).await;
+        let Some(node) = shared.pick_node(&mut rng) else {
             continue;
         };
         let acked: Vec<String> = {
@@ -107,7 +108,7 @@ async fn run_reader(shared: Arc<Shared>, mut seed: u64) {
             let sampled = (0..5).filter_map(|_| {
                 history
                     .acked
-                    .get((next_random(&mut seed) % history.acked.len().max(1) as u64) as usize)
+                    .get((rng.next_u53() % history.acked.len().max(1) as u64) as usize)
             });
             latest.chain(sampled).cloned().collect()
         };
@@ -138,12 +139,12 @@ async fn run_reader(shared: Arc<Shared>, mut seed: u64) {
 }
 
 /// Injects or repairs one random fault.
-async fn run_nemesis_step(cluster: &mut SimCluster, shared: &Shared, seed: &mut u64) {
+async fn run_nemesis_step(cluster: &mut SimCluster, shared: &Shared, rng: &mut SplitMix64) {
     let members = cluster.hosts.len();
-    let n = (next_random(seed) % members as u64) as usize;
-    let m = (n + 1 + (next_random(seed) % (members as u64 - 1)) as usize) % members;
+    let n = (rng.next_u53() % members as u64) as usize;
+    let m = (n + 1 + (rng.next_u53() % (members as u64 - 1)) as usize) % members;
     let is_running = cluster.hosts[n].node.is_some();
-    match next_random(seed) % 14 {
+    match rng.next_u53() % 14 {
         0..=2 if is_running => {
             shared.nodes.lock()[n] = None;
             cluster.crash(n).await;
@@ -159,7 +160,7 @@ async fn run_nemesis_step(cluster: &mut SimCluster, shared: &Shared, seed: &mut 
         4 => cluster.isolate(n),
         5 => cluster.partition(n, m),
         6 => cluster.partition_one_way(n, m),
-        7 => cluster.set_max_delay(1_000 << (next_random(seed) % 8)),
+        7 => cluster.set_max_delay(1_000 << (rng.next_u53() % 8)),
         8 if is_running => {
             if let Some(leader) = cluster.leader() {
                 // The transfer is allowed to fail.
@@ -172,7 +173,7 @@ async fn run_nemesis_step(cluster: &mut SimCluster, shared: &Shared, seed: &mut 
 }
 
 async fn run(seed: u64) {
-    let mut rng = seed;
+    let mut rng = SplitMix64(seed);
     let members = if seed.is_multiple_of(3) { 5 } else { 3 };
     let mut cluster = SimCluster::new(members, seed);
     cluster.start_all().await;
@@ -184,13 +185,17 @@ async fn run(seed: u64) {
     });
     let mut clients = tokio::task::JoinSet::new();
     for writer_id in 0..4 {
-        clients.spawn(run_writer(shared.clone(), writer_id, next_random(&mut rng)));
+        clients.spawn(run_writer(
+            shared.clone(),
+            writer_id,
+            SplitMix64(rng.next_u53()),
+        ));
     }
     for _ in 0..2 {
-        clients.spawn(run_reader(shared.clone(), next_random(&mut rng)));
+        clients.spawn(run_reader(shared.clone(), SplitMix64(rng.next_u53())));
     }
     for _ in 0..30 {
-        tokio::time::sleep(Duration::from_millis(next_random(&mut rng) % 1_500)).await;
+        tokio::time::sleep(Duration::from_millis(rng.next_u53() % 1_500)).await;
         run_nemesis_step(&mut cluster, &shared, &mut rng).await;
     }
     cluster.heal();

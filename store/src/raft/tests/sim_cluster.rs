@@ -15,6 +15,7 @@ use kontiki_base::net::{
     NetError, PeerHandler, PeerNet, PeerReceiver, PeerRpc, PeerSender, PeerStream,
     PeerStreamHalves, Refusal,
 };
+use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_mvcc::{Command, Outcome};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -26,24 +27,17 @@ use crate::raft::*;
 use crate::wal::sim::SimDisk;
 use crate::wal::{WalDisk as _, WalOptions};
 
-/// Returns the next number from a SplitMix64-style generator.
-pub(super) fn next_random(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let z = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) >> 11
-}
-
 /// Simulated time and seeded randomness, on tokio's paused clock.
 pub(in crate::raft) struct TestEnv {
     origin: tokio::time::Instant,
-    seed: Mutex<u64>,
+    rng: Mutex<SplitMix64>,
 }
 
 impl TestEnv {
     pub(in crate::raft) fn new(seed: u64) -> Arc<Self> {
         Arc::new(Self {
             origin: tokio::time::Instant::now(),
-            seed: Mutex::new(seed),
+            rng: Mutex::new(SplitMix64(seed)),
         })
     }
 }
@@ -74,8 +68,8 @@ impl Env for TestEnv {
     }
 
     fn random_u64(&self) -> u64 {
-        let mut seed = self.seed.lock();
-        next_random(&mut seed) ^ (next_random(&mut seed) << 32)
+        let mut rng = self.rng.lock();
+        rng.next_u53() ^ (rng.next_u53() << 32)
     }
 }
 
@@ -90,7 +84,7 @@ pub(super) struct NetworkState {
     /// The (from, to) pairs for which calls and streams that `from` begins are dropped.
     blocked_dials: BTreeSet<(MemberId, MemberId)>,
     max_delay_us: u64,
-    seed: u64,
+    rng: SplitMix64,
     /// The address that the last heartbeat was sent to, by (sender, receiver).
     pub(super) heartbeat_addrs: BTreeMap<(MemberId, MemberId), String>,
     /// Number of messages sent, by RPC type.
@@ -114,7 +108,7 @@ pub(super) struct MemNet {
 impl NetworkState {
     fn random_delay(&mut self) -> Duration {
         let max = self.max_delay_us;
-        Duration::from_micros(next_random(&mut self.seed) % (max + 1))
+        Duration::from_micros(self.rng.next_u53() % (max + 1))
     }
 
     fn incarnation(&self, id: MemberId) -> u64 {
@@ -402,7 +396,7 @@ impl SimCluster {
             blocked_dials: BTreeSet::new(),
             heartbeat_addrs: BTreeMap::new(),
             max_delay_us: 2_000,
-            seed,
+            rng: SplitMix64(seed),
             message_counts: BTreeMap::new(),
             stream_bytes: BTreeMap::new(),
             dropped_rpc: None,

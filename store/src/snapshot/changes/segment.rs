@@ -10,7 +10,9 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use kontiki_base::check;
 use kontiki_base::ids::{LeaseId, Revision};
+use kontiki_base::invariant::Invariant;
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{Event, EventKind};
 use kontiki_mvcc::keys::RevisionStamp;
@@ -121,6 +123,15 @@ impl Changes {
 
     /// Adds the next revisions in `events`, which has all changes up to `revision`.
     fn add(&mut self, events: &[Event], revision: Revision) {
+        check!(
+            Invariant::SnapshotRevisions,
+            events
+                .iter()
+                .map(|event| event.kv.mod_revision)
+                .chain([revision])
+                .is_sorted(),
+            "the changes up to revision {revision} are out of order"
+        );
         let wanted = self.last.next()..=self.until.min(revision);
         let revisions = events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision);
         for events in revisions.filter(|events| wanted.contains(&events[0].kv.mod_revision)) {
