@@ -15,8 +15,9 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::MonoTime;
+use kontiki_base::invariant::Invariant;
 use kontiki_base::object::ObjectKey;
-use kontiki_base::{Code, Term, Uid, limits, mutant};
+use kontiki_base::{Code, Term, Uid, check, limits, mutant};
 use kontiki_client::error::ApiError;
 use kontiki_client::events::Recorder;
 use kontiki_control::plan::{EventType, Plan, Regarding};
@@ -285,6 +286,12 @@ impl Scheduler<'_> {
                 // is observed.
                 mutant!("M38", snapshot.assume(pod.clone(), node), ());
             }
+            let assumed = snapshot.assigned_pod(&key).filter(|pod| pod.assumed);
+            check!(
+                Invariant::AssumedPods,
+                assumed.is_some_and(|pod| snapshot.node_of(pod) == node),
+                "pod {key} is not assumed on its chosen node {node}"
+            );
         }
         let inbox = &self.caches.scheduler_inbox;
         if let Some(node) = vacated_node {

@@ -320,6 +320,23 @@ impl Cluster {
     }
 }
 
+/// A pod that names its node bypasses the filters, so it can request any amount.
+#[test]
+fn requests_survive_a_pod_that_saturates_their_sum() {
+    let mut snapshot = Snapshot::new();
+    for (name, memory) in [("small", "1Gi"), ("huge", "8Ei")] {
+        let container = json!({ "name": "c", "resources": { "requests": { "memory": memory } } });
+        let pod = json!({
+            "metadata": { "namespace": "a", "name": name },
+            "spec": { "nodeName": "n", "containers": [container] },
+        });
+        snapshot.upsert_pod(Arc::new(from_value(pod).unwrap()));
+    }
+    assert_eq!(snapshot.node("n").unwrap().used("memory"), i64::MAX);
+    snapshot.remove_pod(&ObjectKey::new("a", "huge"));
+    assert_eq!(snapshot.node("n").unwrap().used("memory"), 1 << 30);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         cases: 24,
@@ -334,6 +351,7 @@ proptest! {
         let mut cluster = Cluster::default();
         for step in 0..200 {
             cluster.apply_random_step(&mut generator, step);
+            cluster.snapshot.audit();
         }
         for key in cluster.pods.keys() {
             cluster.snapshot.remove_pod(key);

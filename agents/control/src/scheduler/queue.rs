@@ -17,9 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_base::Uid;
 use kontiki_base::env::MonoTime;
+use kontiki_base::invariant::Invariant;
 use kontiki_base::object::ObjectKey;
+use kontiki_base::{Uid, check};
 
 use super::filter::Filter;
 use super::hints::ClusterEvent;
@@ -220,11 +221,18 @@ impl SchedulingQueue {
     /// Removes an entry together with its rows in the indexes.
     fn take(&mut self, key: &ObjectKey) -> Option<Entry> {
         let entry = self.entries.remove(key)?;
-        self.active.remove(&entry.rank());
+        let was_active = self.active.remove(&entry.rank()).is_some();
         self.unschedulable.remove(key);
-        if let Some(deadline) = entry.deadline() {
-            self.deadlines.remove(&(deadline, key.clone()));
-        }
+        let had_timer = entry
+            .deadline()
+            .is_some_and(|deadline| self.deadlines.remove(&(deadline, key.clone())));
+        check!(
+            Invariant::QueueIndexed,
+            was_active == matches!(entry.state, State::Active)
+                && had_timer == entry.deadline().is_some(),
+            "pod {key} was not indexed as {:?}",
+            entry.state
+        );
         Some(entry)
     }
 
@@ -242,6 +250,12 @@ impl SchedulingQueue {
         entry.pod = entry.pod.clone();
         entry.pod.pack_if_idle();
         self.entries.insert(key, entry);
+        check!(
+            Invariant::QueueIndexed,
+            self.active.len() + self.deadlines.len() <= self.entries.len()
+                && self.unschedulable.len() <= self.deadlines.len(),
+            "a pod is queued twice, or is unschedulable without a timer"
+        );
     }
 }
 

@@ -7,6 +7,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use kontiki_base::check;
+use kontiki_base::invariant::Invariant;
 use kontiki_machinery::hash::{Fnv64, fnv32};
 
 use super::slab::{Id, Interner};
@@ -131,7 +133,13 @@ impl ClassIndex {
             return;
         };
         let counts = &mut self.classes.entries[id].data;
-        if let Ok(position) = counts.binary_search_by_key(&node, |(node, _)| *node) {
+        let position = counts.binary_search_by_key(&node, |(node, _)| *node);
+        check!(
+            Invariant::NodeAccounting,
+            position.is_ok(),
+            "a pod of {class:?} was not counted on its node"
+        );
+        if let Ok(position) = position {
             counts[position].1 -= 1;
             if counts[position].1 == 0 {
                 counts.remove(position);

@@ -28,8 +28,9 @@ use std::sync::Arc;
 pub(super) use classes::{ClassIndex, ClassPods};
 pub(super) use cpu_memory::{CPU_MEMORY, CpuMemory, cpu_memory};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kontiki_base::Uid;
+use kontiki_base::invariant::{self, Invariant};
 use kontiki_base::object::ObjectKey;
+use kontiki_base::{Uid, check};
 pub use nodes::NodeInfo;
 use nodes::NodeTable;
 pub(super) use nodes::Utilization;
@@ -130,7 +131,7 @@ impl Snapshot {
         let info = &mut self.nodes[old.node];
         info.pods.retain(|other| *other != id);
         info.pods_with_ports.retain(|other| *other != id);
-        info.subtract_requests(&old.footprint);
+        info.subtract_requests(&old.footprint, &self.pods);
         self.nodes.remove_if_unused(old.node);
     }
 
@@ -203,6 +204,38 @@ impl Snapshot {
     /// Packs the pods that have not been accessed since the last call.
     pub fn pack_idle_pods(&mut self) {
         self.pods.pack_idle();
+        if invariant::is_auditing() {
+            self.audit();
+        }
+    }
+
+    /// Compares the tables with each other, without unpacking any pod.
+    pub(super) fn audit(&self) {
+        for (_, info, _) in self.nodes() {
+            info.check_requests(&self.pods);
+        }
+        check!(
+            Invariant::NodeAccounting,
+            self.counts_by_priority.values().sum::<usize>() == self.pods.all().count(),
+            "the counts by priority do not add up to the number of pods"
+        );
+        for key in self.nominated.keys() {
+            check!(
+                Invariant::NodeAccounting,
+                self.pods.id(key).is_none(),
+                "pod {key} is both nominated and assigned"
+            );
+        }
+        for pv in self.assumed_pvs.keys() {
+            let reservations = self.pods.all().filter_map(|pod| pod.reservation.as_ref());
+            check!(
+                Invariant::AssumedPods,
+                reservations
+                    .flat_map(|r| &r.pvs)
+                    .any(|(name, _)| name == pv),
+                "PV {pv} is assumed, but no pod has reserved it"
+            );
+        }
     }
 
     /// Accounts for a pod on a node. The pod is new, or was removed temporarily for a simulation.

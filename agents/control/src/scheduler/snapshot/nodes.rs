@@ -5,11 +5,13 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ContainerImage, Node, Taint};
+use kontiki_base::check;
+use kontiki_base::invariant::Invariant;
 use kontiki_machinery::hash::Fnv64;
 
 use super::cpu_memory::{CpuMemory, cpu_memory};
 use super::images::ImageIndex;
-use super::pods::Footprint;
+use super::pods::{Footprint, PodTable};
 use super::slab::{Id, Slab};
 use super::topology::{NodeDomains, TopologyIndex, TopologyKey};
 use crate::meta;
@@ -79,9 +81,47 @@ impl NodeInfo {
         self.update_utilization(footprint, i64::saturating_add);
     }
 
-    pub(super) fn subtract_requests(&mut self, footprint: &Footprint) {
-        self.requested.subtract(&footprint.requests);
-        self.update_utilization(footprint, i64::saturating_sub);
+    /// Subtracts the requests of a pod that is no longer in `self.pods`.
+    pub(super) fn subtract_requests(&mut self, footprint: &Footprint, table: &PodTable) {
+        let is_saturated = self.requested.iter().any(|(_, sum)| sum == i64::MAX)
+            || self.utilization.scoring_requests.contains(&i64::MAX);
+        if is_saturated {
+            // Such a sum has lost the requests of the other pods.
+            let recounted = self.recount(table);
+            self.requested = recounted.requested;
+            self.utilization = recounted.utilization;
+        } else {
+            self.requested.subtract(&footprint.requests);
+            self.update_utilization(footprint, i64::saturating_sub);
+        }
+        if self.pods.is_empty() {
+            self.check_requests(table);
+        }
+    }
+
+    /// Returns a node that has only this one's utilization and requests, summed from scratch.
+    fn recount(&self, table: &PodTable) -> Self {
+        let mut sums = Self::default();
+        sums.utilization.allocatable = self.utilization.allocatable;
+        for id in &self.pods {
+            sums.add_requests(&table[*id].footprint);
+        }
+        sums
+    }
+
+    /// Compares the sums with the requests of each of the node's pods.
+    pub(super) fn check_requests(&self, table: &PodTable) {
+        let mut recounted = self.recount(table);
+        recounted.requested.subtract(&self.requested);
+        check!(
+            Invariant::NodeAccounting,
+            recounted.requested == Resources::default()
+                && recounted.utilization.scoring_requests == self.utilization.scoring_requests,
+            "the pods of node {} do not add up to {:?} and {:?}",
+            self.name,
+            self.requested,
+            self.utilization
+        );
     }
 
     fn update_utilization(&mut self, footprint: &Footprint, combine: fn(i64, i64) -> i64) {

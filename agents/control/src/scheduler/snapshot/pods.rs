@@ -8,7 +8,9 @@ use std::ops::Index;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use kontiki_base::check;
 use kontiki_base::env::MonoTime;
+use kontiki_base::invariant::Invariant;
 use kontiki_base::object::ObjectKey;
 
 use super::cpu_memory::{CpuMemory, cpu_memory};
@@ -95,10 +97,17 @@ impl PodTable {
     pub(super) fn insert(&mut self, mut pod: AssignedPod) -> Id {
         let footprint = self.footprints.acquire(pod.footprint);
         pod.footprint = self.footprints.entries[footprint].key.clone();
-        self.ids
+        let replaced = self
+            .ids
             .entry(pod.class.namespace.clone())
             .or_default()
             .insert(pod.name.clone(), self.pods.next_id());
+        check!(
+            Invariant::NodeAccounting,
+            replaced.is_none(),
+            "pod {} is counted twice",
+            pod.key()
+        );
         self.pods.insert(pod)
     }
 
