@@ -1,6 +1,7 @@
 //! Deterministic name generation, so that executing a plan twice creates each object only once.
 
 use kontiki_machinery::hash::fnv64;
+use kontiki_machinery::splitmix::mix;
 
 /// The alphabet of generated names, without vowels and easily confused characters (Kubernetes
 /// `util/rand`).
@@ -10,13 +11,6 @@ pub const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 /// suffix.
 pub const MAX_BASE_LEN: usize = 63 - 5;
 
-/// Improves FNV's weak high bits with the finalizer of SplitMix64.
-fn mix(mut x: u64) -> u64 {
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
-}
-
 /// Derives a five-character name suffix from `seed` and `attempt`.
 pub fn suffix(seed: &[&str], attempt: u64) -> String {
     let mut bytes = Vec::new();
@@ -25,6 +19,7 @@ pub fn suffix(seed: &[&str], attempt: u64) -> String {
         bytes.push(0);
     }
     bytes.extend_from_slice(&attempt.to_le_bytes());
+    // FNV's high bits are weak.
     let mut hash = mix(fnv64(&bytes));
     let base = ALPHABET.len() as u64;
     (0..5)

@@ -122,27 +122,6 @@ pub(crate) fn ratio(measured: Option<Summary>, baseline: Option<Summary>) -> Opt
     (baseline > 0.0).then(|| measured / baseline)
 }
 
-/// The SplitMix64 generator: fast and deterministic for a given seed, which is all that the
-/// benchmarks need.
-#[derive(Clone, Debug)]
-pub(crate) struct SplitMix64(pub u64);
-
-impl SplitMix64 {
-    /// Returns the next 64 random bits.
-    pub(crate) const fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// Returns a random number below `end`.
-    pub(crate) const fn below(&mut self, end: u64) -> u64 {
-        ((self.next_u64() as u128 * end as u128) >> 64) as u64
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -210,16 +189,5 @@ mod tests {
             (ratio(single(3.0), single(0.0)), ratio(None, single(1.0))),
             (None, None)
         );
-    }
-
-    #[test]
-    fn split_mix_is_deterministic_and_covers_its_range() {
-        let mut rng = SplitMix64(7);
-        let values: Vec<u64> = (0..1_000).map(|_| rng.below(10)).collect();
-        assert!(
-            (0..10).all(|n| values.iter().filter(|r| **r == n).count() > 50),
-            "every value occurs"
-        );
-        assert_eq!(SplitMix64(7).next_u64(), SplitMix64(7).next_u64());
     }
 }

@@ -14,22 +14,19 @@ use kontiki_control::controllers::{self, Controller, Input, ReconcileRequest};
 use kontiki_control::kind::CachePolicy;
 use kontiki_control::plan::{Precondition, Propagation};
 use kontiki_control::{Action, Kind, Plan, meta};
+use kontiki_machinery::splitmix::SplitMix64;
 use serde_json::{Value, json};
 
-/// A SplitMix64 random number generator.
-pub(crate) struct Rng(pub(crate) u64);
+/// Draws random indexes.
+pub(crate) struct Rng(SplitMix64);
 
 impl Rng {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(SplitMix64(seed))
     }
 
     pub(crate) fn below(&mut self, n: usize) -> usize {
-        usize::try_from(self.next() % n as u64).unwrap()
+        usize::try_from(self.0.below(n as u64)).unwrap()
     }
 }
 
@@ -82,7 +79,7 @@ impl Cluster {
             state: ClusterState::default(),
             objects: BTreeMap::new(),
             now: WallMs(1_700_000_000_000),
-            rng: Rng(seed),
+            rng: Rng::new(seed),
             queue: BTreeSet::new(),
             requeue_times: BTreeMap::new(),
             writes: 0,

@@ -457,7 +457,7 @@ fn apply_nft_script(kernel: &mut NftElements, text: &str) {
 
 #[test]
 fn incremental_updates_equal_full_sync() {
-    let mut rng = Rng(5);
+    let mut rng = Rng::new(5);
     let mut proxy = Proxy::new(node_config());
     let mut kernel = NftElements::new();
     apply_nft_script(&mut kernel, &proxy.sync_full().text);

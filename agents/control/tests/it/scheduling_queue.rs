@@ -330,7 +330,7 @@ fn random_pod(name: &str, rng: &mut Rng) -> Arc<Pod> {
 fn hints_never_leave_schedulable_pod_waiting() {
     let mut checked = 0;
     for seed in 0..40 {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut scheduler = Scheduler::default();
         for step in 0..60 {
             let node_name = format!("n{}", rng.below(3));

@@ -198,7 +198,7 @@ impl Case {
 
 #[test]
 fn smallest_change_makes_pending_pod_schedulable_and_is_minimal() {
-    let mut rng = Rng(24);
+    let mut rng = Rng::new(24);
     let mut pending = 0;
     let mut kinds = HashSet::new();
     while pending < 1_000 {

@@ -1,19 +1,22 @@
 //! Generates random linearizable histories, and corrupts them, to test the checkers.
 
+use kontiki_machinery::splitmix::SplitMix64;
+
 use super::model::Model;
 use crate::history::{
     Change, Compare, CompareOp, CompareTarget, Header, History, KvOp, KvOpResult, Op, OpRequest,
     OpResponse, RangeQuery,
 };
 
-/// SplitMix64.
-pub(super) struct Rng(pub(crate) u64);
+pub(super) struct Rng(SplitMix64);
 
 impl Rng {
+    pub(super) fn new(seed: u64) -> Self {
+        Self(SplitMix64(seed))
+    }
+
     pub(super) fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        ((z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) >> 11) % n.max(1)
+        self.0.next_u53() % n.max(1)
     }
 
     fn chance(&mut self, percent: u64) -> bool {

@@ -1,15 +1,14 @@
 //! Independent random streams, one per consumer.
 //!
 //! Removing one fault therefore does not change the random choices of everything else, which is
-//! what makes shrinking work. The generator is implemented here because recorded seeds must never
-//! change their meaning. For the same reason, stream names must not change.
+//! what makes shrinking work. Stream names must not change, because recorded seeds depend on them.
 
 use kontiki_machinery::hash::Fnv64;
+use kontiki_machinery::splitmix::SplitMix64;
 
-/// A random stream that uses SplitMix64 (Steele, Lea, Flood, "Fast splittable pseudorandom number
-/// generators", 2014).
+/// A deterministic stream of random numbers.
 #[derive(Clone, Debug)]
-pub struct RngStream(u64);
+pub struct RngStream(SplitMix64);
 
 impl RngStream {
     /// Creates the stream identified by `name` and `n` for a seed.
@@ -20,7 +19,7 @@ impl RngStream {
             .chain(n.to_le_bytes())
             .chain(seed.to_le_bytes())
             .finish();
-        let mut stream = Self(key);
+        let mut stream = Self(SplitMix64(key));
         stream.next();
         stream
     }
@@ -28,16 +27,12 @@ impl RngStream {
     /// Returns 64 random bits.
     #[allow(clippy::should_implement_trait, reason = "the stream is infinite")]
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
     /// Returns a number below `n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
-        // The bias is below n / 2^64.
-        self.next().checked_rem(n).unwrap_or(0)
+        self.0.below(n)
     }
 
     /// Returns a number from `min` to `max`, inclusive.

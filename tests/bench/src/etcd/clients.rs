@@ -1,12 +1,17 @@
 //! Closed-loop load generators for the store: each client sends a request, waits for the response,
 //! and sends the next. All clients on one connection form one [`LoadGenerator`], which one task
 //! runs.
+//!
+//! This is not the workload of `kontiki chaos`, which sends unique values through tonic and records
+//! every operation for the checkers. A benchmark shares its cores with the store, so it would then
+//! measure its own client. These clients take values from a pool, and record only latencies.
 
 use std::io;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kontiki_base::env::Env as _;
+use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -17,7 +22,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::grpc_client::{Connection, Event};
-use crate::stats::{Histogram, SplitMix64};
+use crate::stats::Histogram;
+
+/// Returns a random number below `end`, without the cost of a division.
+const fn below(rng: &mut SplitMix64, end: u64) -> u64 {
+    ((rng.next_u64() as u128 * end as u128) >> 64) as u64
+}
 
 /// How long to wait for requests that are still in flight at the end of a run.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -234,7 +244,7 @@ impl Dataset {
 
     /// Returns a random slice of the pool.
     pub(crate) fn random_value(&self, rng: &mut SplitMix64) -> Bytes {
-        let offset = usize::try_from(rng.below(POOL_BYTES as u64)).unwrap_or(0);
+        let offset = usize::try_from(below(rng, POOL_BYTES as u64)).unwrap_or(0);
         self.pool.slice(offset..offset + self.value_bytes)
     }
 }
@@ -319,8 +329,8 @@ impl UnaryClients {
     /// more requests.
     fn encode_next_request(&mut self, client: u32, now: u64) -> Option<&'static str> {
         match &mut self.kind {
-            RequestKind::Mixed if self.rng.below(5) > 0 => {
-                let key = self.dataset.key(self.rng.below(self.dataset.keys));
+            RequestKind::Mixed if below(&mut self.rng, 5) > 0 => {
+                let key = self.dataset.key(below(&mut self.rng, self.dataset.keys));
                 encode_request(
                     &mut self.scratch,
                     &pb::RangeRequest {
@@ -331,7 +341,7 @@ impl UnaryClients {
                 )
             }
             RequestKind::GetAny => {
-                let key = self.dataset.key(self.rng.below(self.dataset.keys));
+                let key = self.dataset.key(below(&mut self.rng, self.dataset.keys));
                 encode_request(
                     &mut self.scratch,
                     &pb::RangeRequest {
@@ -342,7 +352,7 @@ impl UnaryClients {
                 )
             }
             RequestKind::Put | RequestKind::Mixed => {
-                let key = self.dataset.key(self.rng.below(self.dataset.keys));
+                let key = self.dataset.key(below(&mut self.rng, self.dataset.keys));
                 let value = self.dataset.random_value(&mut self.rng);
                 encode_request(
                     &mut self.scratch,

@@ -11,6 +11,7 @@ use clap::Args;
 use kontiki_base::env::Env as _;
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_machinery::duration_flags::parse_interval;
+use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::raft::node::InitialMember;
 use kontiki_store::snapshot::Progress;
@@ -28,7 +29,6 @@ use crate::process::procfs::ProcessUsage;
 use crate::process::store_cluster;
 use crate::process::store_cluster::{MemberOptions, StoreKind, Target};
 use crate::progress::progress_bar;
-use crate::stats::SplitMix64;
 
 /// Disk space needed beyond the data: for the WAL, and for the files that RocksDB compaction writes
 /// before it deletes the old ones.

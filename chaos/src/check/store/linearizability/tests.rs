@@ -377,7 +377,7 @@ fn one_pass_checker_agrees_with_wgl_search() {
     let mut invalid = 0;
     let mut gave_up = 0;
     for seed in 0..3_000 {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let shape = HistoryShape {
             ops: 6 + rng.below(14) as usize,
             clients: 2 + rng.below(3),
@@ -439,7 +439,7 @@ fn checker_handles_100k_operations() {
         keys: 50,
         unknown_percent: 1,
     };
-    let history = linearizable_history(&mut Rng(7), &shape);
+    let history = linearizable_history(&mut Rng::new(7), &shape);
     let outcome = check(&history);
     assert_eq!(
         outcome.verdict,
