@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
-use kontiki_base::invariant::Invariant;
-use kontiki_base::limits;
+use kontiki_base::invariant::{self, Invariant};
+use kontiki_base::{check, limits};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
@@ -288,6 +288,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
                 let mut inner = self.lock();
                 let now = self.env.now_mono();
                 inner.promote_due(now);
+                inner.check_indexes();
                 let taken = inner.take(now, may_resync);
                 self.track_waiting(&inner, taken.is_some());
                 if let Some(key) = taken {
@@ -424,6 +425,29 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
         }
     }
 
+    /// Checks that no key can wait forever.
+    fn check_indexes(&self) {
+        check!(
+            Invariant::QueueIndexed,
+            self.delayed.len() == self.deadlines.len(),
+            "a delayed key does not have exactly one timer"
+        );
+        check!(
+            Invariant::QueueIndexed,
+            self.ready.turns.len() == self.ready.keys.len(),
+            "a lane does not have exactly one turn"
+        );
+        if self.ready.len == 0 && invariant::is_auditing() {
+            let lost = self.states.iter().find(|(_, state)| !state.processing);
+            check!(
+                Invariant::DirtyIsRerun,
+                lost.is_none(),
+                "key {:?} is queued, but in no lane",
+                lost.map(|(key, _)| key)
+            );
+        }
+    }
+
     fn take(&mut self, now: MonoTime, may_resync: bool) -> Option<K> {
         let is_current = |(reason, key): &(Reason, K)| {
             let state = self.states.get(key);
@@ -431,7 +455,7 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
         };
         let (_, key) = std::iter::from_fn(|| self.ready.pop(may_resync)).find(is_current)?;
         let state = self.states.entry(key.clone()).or_default();
-        kontiki_base::check!(
+        check!(
             Invariant::DirtyIsRerun,
             !state.processing,
             "key {key:?} was handed to two workers"

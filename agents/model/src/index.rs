@@ -75,6 +75,12 @@ impl<K: Ord, V: Ord + Clone> Index<K, V> {
         }
     }
 
+    /// Returns all keys with each of their values.
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.keys()
+            .flat_map(|key| self.get(key).map(move |value| (key, value)))
+    }
+
     /// Returns the stored key that equals `key`.
     pub(crate) fn stored_key<Q>(&self, key: &Q) -> Option<&K>
     where

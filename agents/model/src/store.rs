@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kontiki_base::Uid;
+use kontiki_base::invariant::Invariant;
 use kontiki_base::object::ObjectKey;
+use kontiki_base::{Uid, check};
 
 use crate::decoded_size::Excess;
 use crate::index::Index;
@@ -127,10 +128,20 @@ impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
         let entry = self.objects.remove(key)?;
         self.excess.remove(&key.namespace, entry.decoded_bytes());
         let old = entry.unpack().clone();
-        match meta::controller_uid(old.metadata()) {
-            Some(owner) => self.by_owner.remove(&owner, key),
+        let was_indexed = match meta::controller_uid(old.metadata()) {
+            Some(owner) => {
+                let count = self.by_owner.count(&owner);
+                self.by_owner.remove(&owner, key);
+                self.by_owner.count(&owner) < count
+            }
             None => self.orphans.remove(key),
         };
+        check!(
+            Invariant::CacheIndexed,
+            was_indexed,
+            "{} {key} was not indexed by its owner",
+            T::KIND
+        );
         Some(old)
     }
 

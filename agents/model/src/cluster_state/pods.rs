@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_base::Uid;
+use kontiki_base::invariant::{self, Invariant};
 use kontiki_base::object::ObjectKey;
+use kontiki_base::{Uid, check};
 use kontiki_machinery::hash::Fnv64;
 
 use crate::decoded_size::Excess;
@@ -255,7 +256,12 @@ impl Pods {
             }
         }
         self.by_node.remove(meta::node_name(&old), key);
-        self.terminated.remove(&(gc_rank(&old), shared_key));
+        let was_listed = self.terminated.remove(&(gc_rank(&old), shared_key));
+        check!(
+            Invariant::CacheIndexed,
+            was_listed == is_terminated(&old.summary),
+            "the index of terminated pods was wrong about {key}"
+        );
         Some(old.unpack().clone())
     }
 
@@ -271,6 +277,42 @@ impl Pods {
     pub fn pack_idle(&mut self) {
         self.unpacks.reset();
         self.pods.values_mut().for_each(PackedPod::pack_if_idle);
+        if invariant::is_auditing() {
+            self.audit();
+        }
+    }
+
+    /// Compares the indexes with the pods, without unpacking any.
+    fn audit(&self) {
+        check!(
+            Invariant::CacheIndexed,
+            self.by_class.pairs().count() == self.pods.len(),
+            "a pod is not in exactly one class"
+        );
+        for (class, key) in self.by_class.pairs() {
+            check!(
+                Invariant::CacheIndexed,
+                self.packed(key)
+                    .is_some_and(|pod| pod.summary.class == *class),
+                "pod {key} is not of {class:?}"
+            );
+        }
+        for (node, key) in self.by_node.pairs() {
+            check!(
+                Invariant::CacheIndexed,
+                self.pods.contains_key(key),
+                "deleted pod {key} is indexed on node {node}"
+            );
+        }
+        let by_owner = self.classes_by_owner.pairs().map(|(_, class)| class);
+        let by_label = self.classes_by_label.pairs().map(|(_, class)| class);
+        for class in by_owner.chain(by_label) {
+            check!(
+                Invariant::CacheIndexed,
+                self.by_class.count(class) > 0,
+                "{class:?} is indexed, but has no pods"
+            );
+        }
     }
 
     /// Returns the approximate memory use of the decoded pods.

@@ -6,6 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_base::check;
+use kontiki_base::invariant::Invariant;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
@@ -104,6 +106,11 @@ impl<C> AddressSet<C> {
         let mut records = Vec::new();
         for (member, amount) in std::mem::take(&mut self.staged) {
             let old = self.members.remove(&member).unwrap_or(0);
+            check!(
+                Invariant::FeedAccounting,
+                i64::from(old) + amount >= 0,
+                "the {old} pods at {member:?} change by {amount}"
+            );
             let new = u32::try_from(i64::from(old) + amount).unwrap_or(0);
             if new > 0 {
                 self.members.insert(member, new);

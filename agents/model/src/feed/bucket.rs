@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kontiki_base::check;
+use kontiki_base::invariant::{self, Invariant};
 
 use super::topic::{Chunk, TopicChange, record_hash};
 
@@ -70,6 +72,15 @@ impl<C: Chunk> Bucket<C> {
                 Some(value) => self.records.insert(key.clone(), value.clone()),
                 None => self.records.remove(key),
             };
+        }
+        if invariant::is_auditing() {
+            let hashes = self.records.iter().map(|(k, v)| record_hash(k, v));
+            check!(
+                Invariant::FeedAccounting,
+                hashes.fold(0, |sum, hash| sum ^ hash) == self.checksum,
+                "the checksum of {} is not that of its records",
+                self.topic
+            );
         }
         Some(TopicChange {
             topic: self.topic.clone(),

@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use kontiki_base::check;
+use kontiki_base::invariant::Invariant;
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::hash::Fnv64;
 use serde::Serialize;
@@ -180,7 +182,13 @@ impl PodIndex {
     /// Removes a pod that was inserted before.
     pub(super) fn remove(&mut self, pod: &PodInfo) {
         let node = self.node_name(&pod.node);
-        let Some(&id) = self.ids.get(&pod.class) else {
+        let id = self.ids.get(&pod.class);
+        check!(
+            Invariant::FeedAccounting,
+            id.is_some(),
+            "an unknown pod is removed from node {node}"
+        );
+        let Some(&id) = id else {
             return;
         };
         let Some(group) = self.groups.get_mut(&id) else {

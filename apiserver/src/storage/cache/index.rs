@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use kontiki_base::check;
+use kontiki_base::invariant::Invariant;
 use kontiki_machinery::hash::fnv64;
 use kontiki_registry::admission::allocation::{self, Allocation};
 use kontiki_registry::json::str_at;
@@ -43,6 +45,12 @@ impl Index {
     /// Records that the values of the object at `key` have changed.
     pub(super) fn update(&mut self, key: &Bytes, old: &[IndexValue], new: &[IndexValue]) {
         if old != new {
+            check!(
+                Invariant::CacheIndexed,
+                old.iter()
+                    .all(|value| self.0.contains(&(*value, key.clone()))),
+                "{key:?} is not indexed under {old:?}"
+            );
             for value in old {
                 self.0.remove(&(*value, key.clone()));
             }

@@ -31,8 +31,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use change::EventType;
 use kontiki_base::env::Env;
+use kontiki_base::invariant::Invariant;
 use kontiki_base::kv::{Event, KeyValue, Kv, KvError, RangeReq, WatchMsg, WatchReq};
-use kontiki_base::{KeyRange, Revision, limits};
+use kontiki_base::{KeyRange, Revision, check, limits};
 use kontiki_registry::resource_type::ResourceType;
 use parking_lot::{Mutex, RwLock};
 use resource::{AppliedBatch, InitialList, Phase, ResourceCache};
@@ -189,6 +190,13 @@ impl WatchCache {
     }
 
     fn dispatch(&self, events: &[Event]) {
+        let applied = self.applied_revision();
+        let first = events.first().map(|event| event.kv.mod_revision);
+        check!(
+            Invariant::CacheForward,
+            first.is_none_or(|first| first > applied),
+            "the store sent {first:?} after the caches had served revision {applied}"
+        );
         let mut batches: Vec<(Arc<ResourceCache>, Vec<Event>)> = Vec::new();
         for event in events {
             let Some(cache) = self.cache_for_key(&event.kv.key) else {

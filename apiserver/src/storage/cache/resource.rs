@@ -10,8 +10,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_base::invariant::Invariant;
 use kontiki_base::kv::{Event, EventKind, KeyValue};
-use kontiki_base::{Revision, limits, mutant};
+use kontiki_base::{Revision, check, limits, mutant};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -405,6 +406,13 @@ impl State {
         let old = self.objects.remove(key)?;
         self.index.update(key, &old.index_values, &[]);
         self.object_bytes -= old.memory_bytes();
+        check!(
+            Invariant::CacheIndexed,
+            self.objects.is_empty() == (self.object_bytes == 0),
+            "{} objects take {} bytes",
+            self.objects.len(),
+            self.object_bytes
+        );
         Some(old)
     }
 
@@ -415,6 +423,13 @@ impl State {
         let list_revision = self.list_revision;
         let mut batch = AppliedBatch::default();
         for event in events.iter().filter(|e| e.kv.mod_revision > list_revision) {
+            check!(
+                Invariant::CacheForward,
+                event.kv.mod_revision >= self.last,
+                "revision {} is applied after {}",
+                event.kv.mod_revision,
+                self.last
+            );
             let event_type = if self.objects.contains_key(&event.kv.key) {
                 EventType::Modified
             } else {
@@ -513,6 +528,12 @@ impl Cursor {
         else {
             return Step::Expired;
         };
+        check!(
+            Invariant::WatchInOrder,
+            skip <= state.window.len(),
+            "a cursor is at change {skip} of {}",
+            state.window.len()
+        );
         let unseen = state.window.range(skip.min(state.window.len())..);
         let count = watch_batch_len(
             unseen
