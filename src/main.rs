@@ -34,6 +34,7 @@ fn exit_quietly_on_broken_pipe() {
 
 fn main() -> ExitCode {
     exit_quietly_on_broken_pipe();
+    telemetry::handle_invariant_violations();
     let argv: Vec<std::ffi::OsString> = std::env::args_os().collect();
     if let Some(version) = etcd_version(&argv) {
         println!("{version}");

@@ -9,9 +9,11 @@
 //!
 //! - `stderr`: keeps a service running while its standard error blocks.
 //! - `health`: problems and metrics of the log, the trace export and the process's tasks.
+//! - `violations`: logs failed assertions, and aborts on the fatal ones.
 
 mod health;
 mod stderr;
+mod violations;
 
 use std::fmt::Debug;
 use std::io::IsTerminal as _;
@@ -38,6 +40,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer};
+pub use violations::handle_invariant_violations;
 
 /// Maximum time that a span is buffered before it is exported.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
