@@ -7,16 +7,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kontiki_base::env::{Env, MonoTime};
-use kontiki_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use kontiki_proto::etcd::etcdserverpb::kv_client::KvClient;
-use kontiki_proto::etcd::etcdserverpb::request_op::Request;
-use kontiki_proto::etcd::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
-use tonic::Code;
 use tonic::transport::Channel;
 
 use super::dial::ServerPort;
+use super::etcd;
 use crate::history::{OpRequest, OpResponse, Recorder};
 use crate::plan::{KvLoad, Mix, PlanRng};
 
@@ -72,10 +66,10 @@ pub(crate) fn member_channel(member: &ServerPort) -> Result<Channel> {
 /// # Errors
 /// Fails if a member's address is invalid.
 pub async fn run_client(run: Arc<RunContext>, id: u16) -> Result<()> {
-    let mut members = run
+    let members = run
         .members
         .iter()
-        .map(|member| Ok(KvClient::new(member_channel(member)?)))
+        .map(member_channel)
         .collect::<Result<Vec<_>>>()?;
     let mut rng = PlanRng::new(run.seed, &format!("client/{id}"));
     let mut mod_revisions = vec![0_i64; run.load.keys as usize];
@@ -98,7 +92,7 @@ pub async fn run_client(run: Arc<RunContext>, id: u16) -> Result<()> {
         let op_id = run
             .recorder
             .record_request(id, member, run.now(), request.clone());
-        let response = execute(&mut members[member], &request).await;
+        let response = etcd::execute(&members[member], &request, REQUEST_TIMEOUT).await;
         match &response {
             OpResponse::Written { revision } => {
                 mod_revisions[key_index] = if request.value().is_some() {
@@ -184,126 +178,4 @@ fn choose_request(
         },
         _ => OpRequest::Delete { key },
     }
-}
-
-async fn execute(kv: &mut KvClient<Channel>, request: &OpRequest) -> OpResponse {
-    let outcome = match request {
-        OpRequest::Get { key } => get(kv, key).await,
-        OpRequest::Put { key, value } => put(kv, key, value).await,
-        OpRequest::Cas { key, expect, value } => cas(kv, key, *expect, value).await,
-        OpRequest::Delete { key } => delete(kv, key).await,
-        other => {
-            return OpResponse::Refused {
-                reason: format!("unsupported request for the key-value client: {other:?}"),
-            };
-        }
-    };
-    outcome.unwrap_or_else(|status| classify_error(request, &status))
-}
-
-/// Maps an error to an outcome. Only codes that etcd returns before proposing mean that a write
-/// definitely failed. A broken connection never does.
-fn classify_error(request: &OpRequest, status: &tonic::Status) -> OpResponse {
-    let reason = format!("{:?}: {}", status.code(), status.message());
-    let is_definite = matches!(
-        status.code(),
-        Code::InvalidArgument
-            | Code::FailedPrecondition
-            | Code::ResourceExhausted
-            | Code::Unauthenticated
-    );
-    if is_definite || matches!(request, OpRequest::Get { .. }) {
-        OpResponse::Refused { reason }
-    } else {
-        OpResponse::Unknown { reason }
-    }
-}
-
-fn header_revision(header: Option<&kontiki_proto::etcd::etcdserverpb::ResponseHeader>) -> i64 {
-    header.map_or(0, |h| h.revision)
-}
-
-async fn get(kv: &mut KvClient<Channel>, key: &str) -> Result<OpResponse, tonic::Status> {
-    let request = RangeRequest {
-        key: key.to_owned().into(),
-        ..RangeRequest::default()
-    };
-    let response = kv.range(request).await?.into_inner();
-    let found = response.kvs.first().map(|kv| {
-        (
-            String::from_utf8_lossy(&kv.value).into_owned(),
-            kv.mod_revision,
-        )
-    });
-    Ok(OpResponse::Read {
-        revision: header_revision(response.header.as_ref()),
-        found,
-    })
-}
-
-async fn put(
-    kv: &mut KvClient<Channel>,
-    key: &str,
-    value: &str,
-) -> Result<OpResponse, tonic::Status> {
-    let request = PutRequest {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        ..PutRequest::default()
-    };
-    let response = kv.put(request).await?.into_inner();
-    Ok(OpResponse::Written {
-        revision: header_revision(response.header.as_ref()),
-    })
-}
-
-async fn cas(
-    kv: &mut KvClient<Channel>,
-    key: &str,
-    expect: i64,
-    value: &str,
-) -> Result<OpResponse, tonic::Status> {
-    let compare = Compare {
-        result: CompareResult::Equal.into(),
-        target: CompareTarget::Mod.into(),
-        key: key.to_owned().into(),
-        target_union: Some(TargetUnion::ModRevision(expect)),
-        ..Compare::default()
-    };
-    let put = PutRequest {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        ..PutRequest::default()
-    };
-    let success = vec![RequestOp {
-        request: Some(Request::RequestPut(put)),
-    }];
-    let response = kv
-        .txn(TxnRequest {
-            compare: vec![compare],
-            success,
-            failure: vec![],
-        })
-        .await?
-        .into_inner();
-    let revision = header_revision(response.header.as_ref());
-    Ok(if response.succeeded {
-        OpResponse::Written { revision }
-    } else {
-        OpResponse::CompareFailed { revision }
-    })
-}
-
-async fn delete(kv: &mut KvClient<Channel>, key: &str) -> Result<OpResponse, tonic::Status> {
-    let request = DeleteRangeRequest {
-        key: key.to_owned().into(),
-        ..DeleteRangeRequest::default()
-    };
-    let response = kv.delete_range(request).await?.into_inner();
-    let revision = header_revision(response.header.as_ref());
-    Ok(if response.deleted > 0 {
-        OpResponse::Written { revision }
-    } else {
-        OpResponse::NothingDeleted { revision }
-    })
 }

@@ -6,17 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Result;
-use kontiki_proto::etcd::etcdserverpb::kv_client::KvClient;
-use kontiki_proto::etcd::etcdserverpb::lease_client::LeaseClient;
-use kontiki_proto::etcd::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-    PutRequest,
-};
-use tonic::Status;
 use tonic::transport::Channel;
 
+use super::etcd;
 use super::kv::{KEY_PREFIX, RunContext, member_channel};
-use crate::history::{KvOp, KvOpResult, LeaseOp, OpRequest, OpResponse};
+use crate::history::{KvOp, LeaseOp, OpRequest, OpResponse};
 use crate::plan::PlanRng;
 
 /// The ID of the first lease client, chosen so that lease and key-value clients have distinct IDs.
@@ -140,106 +134,10 @@ impl LeaseHolder {
             self.run
                 .recorder
                 .record_request(self.id, self.member, self.run.now(), request.clone());
-        let outcome = tokio::time::timeout(
-            REQUEST_TIMEOUT,
-            execute(self.channels[self.member].clone(), &request),
-        )
-        .await;
-        let response = match outcome {
-            Ok(Ok(response)) => response,
-            Ok(Err(status)) => classify_error(&request, &status),
-            Err(_) => OpResponse::Unknown {
-                reason: "the request timed out".into(),
-            },
-        };
+        let response = etcd::execute(&self.channels[self.member], &request, REQUEST_TIMEOUT).await;
         self.run
             .recorder
             .record_response(id, self.run.now(), response.clone());
         response
-    }
-}
-
-/// Maps an error to an outcome. `NotFound` is definite, because the lease does not exist, and so is
-/// any failure of a read-only TTL query.
-fn classify_error(request: &OpRequest, status: &Status) -> OpResponse {
-    let reason = format!("{:?}: {}", status.code(), status.message());
-    let not_found = status.code() == tonic::Code::NotFound;
-    match request {
-        _ if not_found => OpResponse::Refused { reason },
-        OpRequest::Lease(LeaseOp::TimeToLive { .. }) => OpResponse::Refused { reason },
-        _ => OpResponse::Unknown { reason },
-    }
-}
-
-async fn execute(channel: Channel, request: &OpRequest) -> Result<OpResponse, Status> {
-    let revision = |header: Option<kontiki_proto::etcd::etcdserverpb::ResponseHeader>| {
-        header.map_or(0, |h| h.revision)
-    };
-    match request {
-        OpRequest::Lease(LeaseOp::Grant { id, ttl }) => {
-            let response = LeaseClient::new(channel)
-                .lease_grant(LeaseGrantRequest { id: *id, ttl: *ttl })
-                .await?
-                .into_inner();
-            Ok(OpResponse::Lease {
-                revision: revision(response.header),
-                ttl: response.ttl,
-            })
-        }
-        OpRequest::Lease(LeaseOp::KeepAlive { id }) => {
-            let keepalive = tokio_stream::once(LeaseKeepAliveRequest { id: *id });
-            let mut stream = LeaseClient::new(channel)
-                .lease_keep_alive(keepalive)
-                .await?
-                .into_inner();
-            let response = stream.message().await?.ok_or_else(|| {
-                Status::unavailable("the keepalive stream ended without a response")
-            })?;
-            Ok(OpResponse::Lease {
-                revision: revision(response.header),
-                ttl: response.ttl,
-            })
-        }
-        OpRequest::Lease(LeaseOp::Revoke { id }) => {
-            let response = LeaseClient::new(channel)
-                .lease_revoke(LeaseRevokeRequest { id: *id })
-                .await?
-                .into_inner();
-            Ok(OpResponse::Lease {
-                revision: revision(response.header),
-                ttl: 0,
-            })
-        }
-        OpRequest::Lease(LeaseOp::TimeToLive { id }) => {
-            let response = LeaseClient::new(channel)
-                .lease_time_to_live(LeaseTimeToLiveRequest {
-                    id: *id,
-                    keys: false,
-                })
-                .await?
-                .into_inner();
-            Ok(OpResponse::Lease {
-                revision: revision(response.header),
-                ttl: response.ttl,
-            })
-        }
-        OpRequest::Single(KvOp::Put {
-            key, value, lease, ..
-        }) => {
-            let put = PutRequest {
-                key: key.clone().into(),
-                value: value.clone().into(),
-                lease: *lease,
-                ..PutRequest::default()
-            };
-            let response = KvClient::new(channel).put(put).await?.into_inner();
-            Ok(OpResponse::Single {
-                revision: revision(response.header),
-                step: KvOpResult::Put { prev: None },
-            })
-        }
-        other => Ok(OpResponse::Refused {
-            reason: format!("unsupported request for the lease client: {other:?}"),
-        }),
     }
 }

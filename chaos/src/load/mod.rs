@@ -1,6 +1,7 @@
 //! Workload clients that record their requests and responses in the history.
 //!
-//! - [`kv`], [`lease`], [`watch`]: etcd clients.
+//! - [`kv`], [`lease`], [`watch`]: the store workload of real runs.
+//! - [`etcd`]: their etcd client, which the simulator uses too.
 //! - [`observer`]: records every change of the store.
 //! - [`deployment`], [`informer`]: Kubernetes API clients.
 //! - [`rollouts`], [`status`]: a user who keeps deploying, and an operator who watches the status.
@@ -8,6 +9,7 @@
 
 pub mod deployment;
 pub mod dial;
+pub mod etcd;
 pub mod informer;
 pub mod kv;
 pub mod lease;

@@ -6,19 +6,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Result;
+use kontiki_proto::etcd::etcdserverpb::WatchResponse;
 use kontiki_proto::etcd::etcdserverpb::watch_client::WatchClient;
-use kontiki_proto::etcd::etcdserverpb::watch_request::RequestUnion;
-use kontiki_proto::etcd::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-};
-use kontiki_proto::etcd::mvccpb::event::EventType;
-use kontiki_proto::etcd::mvccpb::{Event, KeyValue};
 use tokio_stream::StreamExt as _;
 use tonic::Streaming;
 
 use super::dial::ServerPort;
+use super::etcd;
 use super::kv::{KEY_PREFIX, RunContext};
-use crate::history::{ObservedEvent, ObservedKv, Record, WatchFrame, WatchParams, WatchRecord};
+use crate::history::{Record, WatchFrame, WatchParams, WatchRecord};
 
 /// The range end that selects all keys with [`KEY_PREFIX`].
 pub const KEY_PREFIX_END: &str = "chaos0";
@@ -32,47 +28,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-pub(crate) fn to_observed_kv(kv: &KeyValue) -> ObservedKv {
-    ObservedKv {
-        key: String::from_utf8_lossy(&kv.key).into_owned(),
-        value: String::from_utf8_lossy(&kv.value).into_owned(),
-        create_revision: kv.create_revision,
-        mod_revision: kv.mod_revision,
-        version: kv.version,
-        lease: kv.lease,
-    }
-}
-
-fn to_observed_event(event: &Event) -> ObservedEvent {
-    ObservedEvent {
-        delete: event.r#type() == EventType::Delete,
-        kv: event.kv.as_ref().map(to_observed_kv).unwrap_or_default(),
-        prev: event.prev_kv.as_ref().map(to_observed_kv),
-    }
-}
-
 /// Opens a watch on `member`, and requests progress notifications periodically.
 pub(super) async fn open_watch(
     member: &ServerPort,
     params: &WatchParams,
 ) -> Result<Streaming<WatchResponse>> {
-    let create = WatchCreateRequest {
-        key: params.key.clone().into(),
-        range_end: params.end.clone().into(),
-        start_revision: params.start,
-        prev_kv: params.prev,
-        ..WatchCreateRequest::default()
-    };
-    let create = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(create)),
-    };
-    let progress = WatchRequest {
-        request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})),
-    };
+    let create = etcd::watch_request(params, false);
     let ticks =
         tokio_stream::wrappers::IntervalStream::new(tokio::time::interval(PROGRESS_INTERVAL))
             .skip(1);
-    let requests = tokio_stream::once(create).chain(ticks.map(move |_| progress.clone()));
+    let requests = tokio_stream::once(create).chain(ticks.map(|_| etcd::progress_request()));
     let channel = member.channel(|endpoint| {
         endpoint
             .connect_timeout(CONNECT_TIMEOUT)
@@ -150,36 +115,15 @@ async fn record_stream(
         else {
             return;
         };
-        let revision = response.header.as_ref().map_or(0, |h| h.revision);
-        if response.canceled {
-            record_frame(WatchFrame::Cancelled {
-                compact: response.compact_revision,
-                reason: response.cancel_reason,
-            });
-            *next_revision = (*next_revision).max(response.compact_revision);
+        let WatchResponse {
+            created, canceled, ..
+        } = response;
+        record_frame(etcd::to_watch_frame(response, next_revision));
+        if canceled {
             return;
         }
-        if response.created {
-            record_frame(WatchFrame::Created { revision });
+        if created {
             on_created();
-            continue;
         }
-        if response.events.is_empty() {
-            record_frame(WatchFrame::Progress { revision });
-            *next_revision = (*next_revision).max(revision + 1);
-            continue;
-        }
-        let events: Vec<ObservedEvent> = response.events.iter().map(to_observed_event).collect();
-        *next_revision = events
-            .iter()
-            .map(|e| e.kv.mod_revision + 1)
-            .max()
-            .unwrap_or(0)
-            .max(*next_revision);
-        record_frame(WatchFrame::Events {
-            revision,
-            events,
-            fragment: response.fragment,
-        });
     }
 }

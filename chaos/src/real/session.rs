@@ -37,7 +37,7 @@ use crate::history::{FinalState, Header, History, MemberSample, Record, Recorder
 use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::{self, RunContext};
 use crate::load::observer::Observer;
-use crate::load::{informer, lease, watch};
+use crate::load::{etcd, informer, lease, watch};
 use crate::plan::fault::Fault;
 use crate::plan::{Event, Plan, Workload};
 use crate::verdict::Convergence;
@@ -669,7 +669,7 @@ async fn record_final_states(run: &RunContext, revision: i64) {
                     .into_inner()
                     .kvs
                     .iter()
-                    .map(watch::to_observed_kv)
+                    .map(etcd::to_observed_kv)
                     .collect();
                 run.recorder.record(Record::Final(FinalState {
                     member,

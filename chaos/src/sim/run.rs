@@ -2,18 +2,18 @@
 //! checks the result.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use kontiki_base::invariant;
 use tokio::time::Instant;
 
 use super::cluster::SimCluster;
-use super::etcd::load::Load;
-use super::etcd::{client, load};
+use super::etcd::load::{self, Load};
 use super::nemesis::{FaultCounts, Nemesis};
 use super::oracle::OracleStats;
 use super::runtime::rt;
@@ -27,6 +27,7 @@ use crate::check::{self, Verdict, Violation};
 use crate::history::{
     ApiFrame, FinalState, Header, History, OpResponse, RangeQuery, Record, Recorder,
 };
+use crate::load::etcd;
 
 /// After the last fault, the cluster must have a leader and all members must catch up within this
 /// time.
@@ -66,7 +67,8 @@ pub struct Outcome {
 }
 
 thread_local! {
-    static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
+    /// The panics and failed assertions of the run on this thread.
+    static FAILURES: RefCell<Option<Vec<Violation>>> = const { RefCell::new(None) };
 }
 
 /// Installs a panic hook that collects the panics of simulated processes as findings of the run
@@ -76,9 +78,9 @@ fn install_panic_hook() {
     ONCE.call_once(|| {
         let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            let caught = PANICS.try_with(|panics| match &mut *panics.borrow_mut() {
+            let caught = FAILURES.try_with(|failures| match &mut *failures.borrow_mut() {
                 Some(list) => {
-                    list.push(info.to_string());
+                    list.push(Violation::new("panic", info.to_string()));
                     true
                 }
                 None => false,
@@ -90,35 +92,57 @@ fn install_panic_hook() {
     });
 }
 
+/// Collects the first violation of each invariant on this thread, in any build profile.
+fn observe_invariants(seed: u64) {
+    let seen = RefCell::new(BTreeSet::new());
+    invariant::observe_thread(move |violation| {
+        if seen.borrow_mut().insert(violation.invariant.id()) {
+            let failure = Violation::new("invariant", format!("seed {seed}: {violation}"));
+            FAILURES.with_borrow_mut(|list| list.get_or_insert_default().push(failure));
+        }
+    });
+}
+
 /// Runs a schedule on a new thread, so that no thread-local state of an earlier run affects it.
 ///
 /// # Errors
 /// Fails if the host cannot provide what the run needs. The run then has no verdict.
 pub fn run(schedule: &Schedule, print: bool) -> anyhow::Result<Outcome> {
-    install_panic_hook();
     let schedule = schedule.clone();
+    run_on_thread(schedule.seed, async move |scratch| {
+        simulate(&schedule, print, scratch).await
+    })
+}
+
+/// Runs `simulation` with a scratch directory, and adds the thread's failures to its outcome.
+fn run_on_thread(
+    seed: u64,
+    simulation: impl AsyncFnOnce(PathBuf) -> Outcome + Send + 'static,
+) -> anyhow::Result<Outcome> {
+    install_panic_hook();
     let thread = std::thread::Builder::new()
         .name("sim".into())
         .stack_size(16 << 20)
         .spawn(move || -> anyhow::Result<Outcome> {
-            PANICS.set(Some(Vec::new()));
+            FAILURES.set(Some(Vec::new()));
+            observe_invariants(seed);
             let scratch = ScratchDir::new()?;
-            let runtime = rt::build_runtime(schedule.seed)?;
+            let runtime = rt::build_runtime(seed)?;
             let result = catch_unwind(AssertUnwindSafe(|| {
-                runtime.block_on(simulate(&schedule, print, scratch.path().to_owned()))
+                runtime.block_on(simulation(scratch.path().to_owned()))
             }));
             drop(runtime);
-            let panics = PANICS.take().unwrap_or_default();
+            let failures = FAILURES.take().unwrap_or_default();
             let mut outcome = result.map_err(|_| {
-                anyhow::anyhow!("the simulation itself panicked: {}", panics.join("; "))
+                let details: Vec<&str> = failures.iter().map(|f| f.detail.as_str()).collect();
+                anyhow::anyhow!("the simulation itself panicked: {}", details.join("; "))
             })?;
-            outcome
-                .history
-                .alarms
-                .extend(panics.iter().map(|text| ("panic".to_owned(), text.clone())));
-            outcome
-                .violations
-                .extend(panics.into_iter().map(|text| Violation::new("panic", text)));
+            let alarms = failures
+                .iter()
+                .map(|f| (f.check.to_owned(), f.detail.clone()));
+            outcome.history.alarms.extend(alarms);
+            // These come first, because what the checkers find is usually their consequence.
+            outcome.violations.splice(..0, failures);
             Ok(outcome)
         })?;
     thread
@@ -372,7 +396,7 @@ async fn record_final_state(cluster: &SimCluster, n: usize, recorder: &Recorder)
         Arc::clone(&reader),
         Arc::clone(&cluster.net),
         node,
-        client::REQUEST_TIMEOUT,
+        load::REQUEST_TIMEOUT,
     );
     let everything = RangeQuery {
         key: "\0".into(),
@@ -384,16 +408,16 @@ async fn record_final_state(cluster: &SimCluster, n: usize, recorder: &Recorder)
         let kv = kontiki_proto::etcd::etcdserverpb::kv_client::KvClient::new(channel);
         // After a long run, the response exceeds the default message size limit.
         let mut kv = kv.max_decoding_message_size(usize::MAX);
-        kv.range(client::range_request(&everything)).await
+        kv.range(etcd::range_request(&everything)).await
     });
     match read.await {
         Ok(Ok(response)) => {
             let response = response.into_inner();
-            let revision = client::header_revision(response.header.as_ref());
+            let revision = etcd::header_revision(response.header.as_ref());
             let kvs = response
                 .kvs
                 .iter()
-                .map(client::to_observed_kv)
+                .map(etcd::to_observed_kv)
                 .filter(|kv| !kv.key.starts_with(crate::history::REGISTRY_PREFIX))
                 .collect();
             recorder.record(Record::Final(FinalState {
@@ -594,5 +618,37 @@ fn build_outcome(cluster: &SimCluster, recorder: &Recorder, faults: FaultCounts)
         checks,
         trace_tail: cluster.trace.recent_lines(),
         history,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::invariant::Invariant;
+
+    use super::*;
+
+    #[test]
+    fn violated_invariant_fails_the_run_even_where_panics_are_contained() {
+        let mut schedule = Schedule::from_seed(5, Duration::from_millis(200));
+        schedule.knobs.members = 1;
+        schedule.faults.clear();
+        let outcome = run_on_thread(schedule.seed, async move |scratch| {
+            for n in 1..3 {
+                drop(catch_unwind(|| {
+                    kontiki_base::check!(Invariant::CacheIndexed, n == 0, "reconcile {n}")
+                }));
+            }
+            simulate(&schedule, false, scratch).await
+        });
+        let violations = outcome.unwrap().violations;
+        let [Violation { check, detail, .. }] = &violations[..] else {
+            panic!("{violations:?}")
+        };
+        assert_eq!(*check, "invariant");
+        assert!(
+            detail.starts_with("seed 5: invariant cache-indexed")
+                && detail.ends_with("reconcile 1"),
+            "{detail}"
+        );
     }
 }

@@ -2,13 +2,9 @@
 //! clients contend.
 
 use crate::history::{Compare, CompareOp, CompareTarget, KvOp, OpRequest, OpResponse, RangeQuery};
+use crate::load::kv::KEY_PREFIX;
+use crate::load::watch::KEY_PREFIX_END;
 use crate::sim::runtime::rng::RngStream;
-
-/// The prefix of all keys in a run.
-pub const KEY_PREFIX: &str = "chaos/";
-
-/// The exclusive end of the range that covers [`KEY_PREFIX`].
-pub const KEY_RANGE_END: &str = "chaos0";
 
 /// A key that is never written.
 const MISSING_KEY: &str = "chaos/none";
@@ -44,7 +40,7 @@ fn put_op(key: String, value: String) -> KvOp {
 fn all_keys() -> RangeQuery {
     RangeQuery {
         key: KEY_PREFIX.into(),
-        end: KEY_RANGE_END.into(),
+        end: KEY_PREFIX_END.into(),
         ..RangeQuery::default()
     }
 }
@@ -158,7 +154,7 @@ impl OpGenerator {
         let (key, end) = match self.rng.below(4) {
             0 => (format!("{KEY_PREFIX}k1"), format!("{KEY_PREFIX}k3")),
             1 => (format!("{KEY_PREFIX}k"), "\0".into()),
-            _ => (KEY_PREFIX.into(), KEY_RANGE_END.into()),
+            _ => (KEY_PREFIX.into(), KEY_PREFIX_END.into()),
         };
         let serializable = self.rng.chance(350_000);
         let count_only = self.rng.chance(100_000);

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::client;
-use super::client::execute;
-use super::generator::{KEY_PREFIX, OpGenerator};
+use super::generator::OpGenerator;
 use crate::history::{KvOp, LeaseOp, Op, OpRequest, OpResponse, Record, Recorder};
-use crate::load::kv::returns_to_home_member;
+use crate::load::etcd::{Transport, execute};
+use crate::load::kv::{KEY_PREFIX, returns_to_home_member};
 use crate::sim::runtime::rng::RngStream;
 use crate::sim::runtime::rt::SimProcess;
 use crate::sim::runtime::trace::{NodeId, Trace, TraceEvent};
@@ -29,6 +28,13 @@ const LEASE_CLIENTS: u16 = 3;
 
 /// The number of clients that watch.
 const WATCH_CLIENTS: u16 = 3;
+
+/// An operation that takes longer than this has an unknown outcome.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+
+impl Transport for Channel {
+    const HOLDS_STREAMS_OPEN: bool = true;
+}
 
 /// State shared by all clients of a run.
 pub struct Load {
@@ -134,7 +140,7 @@ impl Client {
             Arc::clone(&self.process),
             Arc::clone(&self.net),
             node,
-            client::REQUEST_TIMEOUT,
+            REQUEST_TIMEOUT,
         )
     }
 
@@ -156,7 +162,7 @@ impl Client {
             self.request_count,
             format_args!("{} at n{member}", describe_request(&op)),
         );
-        let response = execute(&self.channel(), &op).await;
+        let response = execute(&self.channel(), &op, REQUEST_TIMEOUT).await;
         let ret = trace.now();
         let failed = matches!(
             response,

@@ -8,15 +8,14 @@ use std::time::Duration;
 
 use kontiki_proto::etcd::etcdserverpb as pb;
 use pb::watch_client::WatchClient;
-use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::client;
-use super::client::to_observed_kv;
-use super::generator::{KEY_PREFIX, KEY_RANGE_END};
-use super::load::Client;
-use crate::history::{ObservedEvent, Record, WatchFrame, WatchParams, WatchRecord};
+use super::load::{Client, REQUEST_TIMEOUT};
+use crate::history::{Record, WatchFrame, WatchParams, WatchRecord};
+use crate::load::etcd;
+use crate::load::kv::KEY_PREFIX;
+use crate::load::watch::KEY_PREFIX_END;
 use crate::sim::runtime::trace::TraceEvent;
 
 /// How often an idle watcher checks whether it should stop or switch members.
@@ -31,41 +30,6 @@ struct WatchBehavior {
     /// When the client switches to another member, so that every member has to serve catch-up
     /// watches.
     switch_member_at: Instant,
-}
-
-fn to_observed_event(event: &kontiki_proto::etcd::mvccpb::Event) -> ObservedEvent {
-    use kontiki_proto::etcd::mvccpb::event::EventType;
-    let delete = event.r#type() == EventType::Delete;
-    ObservedEvent {
-        delete,
-        kv: event.kv.as_ref().map(to_observed_kv).unwrap_or_default(),
-        prev: event.prev_kv.as_ref().map(to_observed_kv),
-    }
-}
-
-fn create_request(params: &WatchParams) -> pb::WatchRequest {
-    use pb::watch_create_request::FilterType;
-    let filters = [
-        (params.no_put, FilterType::Noput),
-        (params.no_delete, FilterType::Nodelete),
-    ];
-    let create = pb::WatchCreateRequest {
-        key: params.key.clone().into(),
-        range_end: params.end.clone().into(),
-        start_revision: params.start,
-        prev_kv: params.prev,
-        progress_notify: true,
-        fragment: params.fragment,
-        filters: filters
-            .iter()
-            .filter(|(on, _)| *on)
-            .map(|(_, filter)| *filter as i32)
-            .collect(),
-        ..pb::WatchCreateRequest::default()
-    };
-    pb::WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(create)),
-    }
 }
 
 impl Client {
@@ -84,10 +48,7 @@ impl Client {
             {
                 Ok(()) => return,
                 Err(0) => {}
-                Err(compact) => {
-                    next_revision = next_revision.max(compact);
-                    oldest = Some(compact);
-                }
+                Err(compact) => oldest = Some(compact),
             }
             self.record_frame(watch_id, WatchFrame::Closed);
             self.next_member();
@@ -101,7 +62,7 @@ impl Client {
         let (key, end) = match self.rng.below(6) {
             0 => (format!("{KEY_PREFIX}k0"), String::new()),
             1 => (format!("{KEY_PREFIX}k1"), format!("{KEY_PREFIX}k3")),
-            _ => (KEY_PREFIX.to_owned(), KEY_RANGE_END.to_owned()),
+            _ => (KEY_PREFIX.to_owned(), KEY_PREFIX_END.to_owned()),
         };
         let to_i64 = |n: u64| i64::try_from(n).unwrap_or(0);
         let start = match self.rng.below(8) {
@@ -161,10 +122,10 @@ impl Client {
     ) -> Result<(), i64> {
         let (requests, outgoing) = mpsc::channel(4);
         // The channel is still empty, so this cannot fail.
-        let _ = requests.try_send(create_request(params));
+        let _ = requests.try_send(etcd::watch_request(params, true));
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         let opened = tokio::time::timeout(
-            client::REQUEST_TIMEOUT,
+            REQUEST_TIMEOUT,
             WatchClient::new(self.channel()).watch(outgoing),
         )
         .await;
@@ -185,11 +146,8 @@ impl Client {
                         behavior.progress_interval_ms / 2,
                         behavior.progress_interval_ms,
                     ));
-                let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
                 // Dropping a progress request is harmless, because the next one follows soon.
-                let _ = requests.try_send(pb::WatchRequest {
-                    request_union: Some(progress),
-                });
+                let _ = requests.try_send(etcd::progress_request());
             }
             let response = tokio::select! {
                 biased;
@@ -227,36 +185,8 @@ impl Client {
         response: pb::WatchResponse,
         next_revision: &mut i64,
     ) -> Result<(), i64> {
-        let revision = client::header_revision(response.header.as_ref());
-        if response.canceled {
-            self.record_frame(
-                watch_id,
-                WatchFrame::Cancelled {
-                    compact: response.compact_revision,
-                    reason: response.cancel_reason,
-                },
-            );
-            return Err(response.compact_revision);
-        }
-        if response.created {
-            self.record_frame(watch_id, WatchFrame::Created { revision });
-        } else if response.events.is_empty() {
-            *next_revision = (*next_revision).max(revision + 1);
-            self.record_frame(watch_id, WatchFrame::Progress { revision });
-        } else {
-            let events: Vec<ObservedEvent> =
-                response.events.iter().map(to_observed_event).collect();
-            *next_revision =
-                (*next_revision).max(events.last().map_or(0, |event| event.kv.mod_revision + 1));
-            self.record_frame(
-                watch_id,
-                WatchFrame::Events {
-                    revision,
-                    events,
-                    fragment: response.fragment,
-                },
-            );
-        }
-        Ok(())
+        let ended = response.canceled.then_some(response.compact_revision);
+        self.record_frame(watch_id, etcd::to_watch_frame(response, next_revision));
+        ended.map_or(Ok(()), Err)
     }
 }

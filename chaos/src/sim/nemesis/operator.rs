@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tonic::Status;
 
 use crate::sim::cluster::SimCluster;
-use crate::sim::etcd::client;
+use crate::sim::etcd::load::REQUEST_TIMEOUT;
 use crate::sim::runtime::rt::SimProcess;
 use crate::sim::runtime::trace::{NodeId, TraceEvent};
 use crate::sim::transport::http::Channel;
@@ -76,11 +76,10 @@ impl Operator {
                     Arc::clone(&process),
                     Arc::clone(&net),
                     server,
-                    client::REQUEST_TIMEOUT,
+                    REQUEST_TIMEOUT,
                 );
                 let attempt =
-                    tokio::time::timeout(client::REQUEST_TIMEOUT, try_reach_goal(channel, &goal))
-                        .await;
+                    tokio::time::timeout(REQUEST_TIMEOUT, try_reach_goal(channel, &goal)).await;
                 let (outcome, next) = match attempt {
                     Ok(Ok(Some(member))) => return member,
                     // The request was accepted. The next attempt verifies the result on the same

@@ -1,27 +1,45 @@
-//! Executes one history operation through the etcd gRPC API and converts the response.
+//! The etcd client of both the simulator and real runs. It executes the history's operations through
+//! the gRPC API, and decides what each response or error means.
 
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use kontiki_proto::etcd::{etcdserverpb as pb, mvccpb};
 use pb::compare::{CompareResult, CompareTarget as PbTarget, TargetUnion};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::request_op::Request;
 use pb::response_op::Response;
+use pb::watch_create_request::FilterType;
+use pb::watch_request::RequestUnion;
+use tonic::client::GrpcService;
+use tonic::codegen::{Body, Bytes};
 use tonic::{Code, Status};
 
 use crate::history::{
-    Compare, CompareOp, CompareTarget, KvOp, KvOpResult, LeaseOp, ObservedKv, OpRequest,
-    OpResponse, RangeQuery,
+    Compare, CompareOp, CompareTarget, KvOp, KvOpResult, LeaseOp, ObservedEvent, ObservedKv,
+    OpRequest, OpResponse, RangeQuery, WatchFrame, WatchParams,
 };
-use crate::sim::transport::http::Channel;
 
-/// An operation that takes longer than this has an unknown outcome.
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// A connection to one member, over a real or a simulated network.
+pub trait Transport: GrpcService<tonic::body::Body, ResponseBody: ResponseBody> + Clone {
+    /// Whether a keepalive's request stream stays open, as that of etcd's client does.
+    const HOLDS_STREAMS_OPEN: bool;
+}
 
-/// Executes an operation and returns its outcome.
-pub async fn execute(channel: &Channel, op: &OpRequest) -> OpResponse {
-    match tokio::time::timeout(REQUEST_TIMEOUT, send(channel, op)).await {
+/// What tonic's generated clients require of a response.
+pub trait ResponseBody: Body<Data = Bytes, Error = Status> + Send + 'static {}
+
+impl<B: Body<Data = Bytes, Error = Status> + Send + 'static> ResponseBody for B {}
+
+impl Transport for tonic::transport::Channel {
+    // A request that never ends would keep its HTTP/2 stream after the response is dropped.
+    const HOLDS_STREAMS_OPEN: bool = false;
+}
+
+/// Executes an operation and returns its outcome, which is unknown after `timeout`.
+pub async fn execute(channel: &impl Transport, op: &OpRequest, timeout: Duration) -> OpResponse {
+    match tokio::time::timeout(timeout, send(channel, op)).await {
         Ok(Ok(response)) => response,
         Ok(Err(status)) => classify_error(op, &status),
         Err(_) => classify_error(op, &Status::deadline_exceeded("the client timed out")),
@@ -37,7 +55,10 @@ fn classify_error(op: &OpRequest, status: &Status) -> OpResponse {
     let reason = format!("{:?}: {}", status.code(), status.message());
     let code = status.code();
     let is_rejected_command = matches!(code, Code::OutOfRange | Code::NotFound)
-        && matches!(op, OpRequest::Txn { .. } | OpRequest::Single(_));
+        && matches!(
+            op,
+            OpRequest::Txn { .. } | OpRequest::Single(_) | OpRequest::Lease(_)
+        );
     let is_definite = is_rejected_command
         || matches!(
             code,
@@ -53,7 +74,7 @@ fn classify_error(op: &OpRequest, status: &Status) -> OpResponse {
     }
 }
 
-async fn send(channel: &Channel, operation: &OpRequest) -> Result<OpResponse, Status> {
+async fn send(channel: &impl Transport, operation: &OpRequest) -> Result<OpResponse, Status> {
     let mut kv = KvClient::new(channel.clone());
     match operation {
         OpRequest::Get { key } => {
@@ -155,7 +176,7 @@ async fn send(channel: &Channel, operation: &OpRequest) -> Result<OpResponse, St
     }
 }
 
-async fn send_kv_op(kv: &mut KvClient<Channel>, step: &KvOp) -> Result<OpResponse, Status> {
+async fn send_kv_op(kv: &mut KvClient<impl Transport>, step: &KvOp) -> Result<OpResponse, Status> {
     let (header, response) = match step {
         KvOp::Put {
             key,
@@ -189,7 +210,7 @@ async fn send_kv_op(kv: &mut KvClient<Channel>, step: &KvOp) -> Result<OpRespons
     })
 }
 
-async fn send_lease_op(channel: &Channel, op: &LeaseOp) -> Result<OpResponse, Status> {
+async fn send_lease_op<T: Transport>(channel: &T, op: &LeaseOp) -> Result<OpResponse, Status> {
     let mut client = LeaseClient::new(channel.clone());
     let (header, ttl) = match *op {
         LeaseOp::Grant { id, ttl } => {
@@ -215,11 +236,8 @@ async fn send_lease_op(channel: &Channel, op: &LeaseOp) -> Result<OpResponse, St
             (response.header, response.ttl)
         }
         LeaseOp::KeepAlive { id } => {
-            // Keep the stream open until the response arrives, as a real client does.
-            let requests = futures::StreamExt::chain(
-                futures::stream::iter([pb::LeaseKeepAliveRequest { id }]),
-                futures::stream::pending(),
-            );
+            let open_end = stream::pending().take(T::HOLDS_STREAMS_OPEN.into());
+            let requests = stream::iter([pb::LeaseKeepAliveRequest { id }]).chain(open_end);
             let mut responses = client.lease_keep_alive(requests).await?.into_inner();
             let response = responses
                 .message()
@@ -354,5 +372,70 @@ fn to_op_result(response: Response) -> Option<KvOpResult> {
             prevs: delete.prev_kvs.iter().map(to_observed_kv).collect(),
         }),
         Response::ResponseTxn(_) => None,
+    }
+}
+
+/// `progress_notify` asks for the server's periodic progress notifications.
+pub fn watch_request(params: &WatchParams, progress_notify: bool) -> pb::WatchRequest {
+    let filters = [
+        (params.no_put, FilterType::Noput),
+        (params.no_delete, FilterType::Nodelete),
+    ];
+    let create = pb::WatchCreateRequest {
+        key: params.key.clone().into(),
+        range_end: params.end.clone().into(),
+        start_revision: params.start,
+        prev_kv: params.prev,
+        progress_notify,
+        fragment: params.fragment,
+        filters: filters
+            .iter()
+            .filter(|(on, _)| *on)
+            .map(|(_, filter)| *filter as i32)
+            .collect(),
+        ..pb::WatchCreateRequest::default()
+    };
+    pb::WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    }
+}
+
+pub fn progress_request() -> pb::WatchRequest {
+    pb::WatchRequest {
+        request_union: Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+    }
+}
+
+/// Converts a watch response, and advances `next_revision` to where the watch would resume.
+pub fn to_watch_frame(response: pb::WatchResponse, next_revision: &mut i64) -> WatchFrame {
+    let revision = header_revision(response.header.as_ref());
+    if response.canceled {
+        *next_revision = response.compact_revision.max(*next_revision);
+        return WatchFrame::Cancelled {
+            compact: response.compact_revision,
+            reason: response.cancel_reason,
+        };
+    }
+    if response.created {
+        return WatchFrame::Created { revision };
+    }
+    let events: Vec<_> = response.events.iter().map(to_observed_event).collect();
+    let seen = events.last().map_or(revision, |last| last.kv.mod_revision);
+    *next_revision = (seen + 1).max(*next_revision);
+    if events.is_empty() {
+        return WatchFrame::Progress { revision };
+    }
+    WatchFrame::Events {
+        revision,
+        events,
+        fragment: response.fragment,
+    }
+}
+
+fn to_observed_event(event: &mvccpb::Event) -> ObservedEvent {
+    ObservedEvent {
+        delete: event.r#type() == mvccpb::event::EventType::Delete,
+        kv: event.kv.as_ref().map(to_observed_kv).unwrap_or_default(),
+        prev: event.prev_kv.as_ref().map(to_observed_kv),
     }
 }
