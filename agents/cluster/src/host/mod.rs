@@ -5,9 +5,11 @@
 //! - `files`: reads files, and writes them atomically.
 //! - `paths`: the default locations of Kontiki's files.
 //! - `systemctl`: runs that command.
+//! - `tcp_proxy`: forwards connections from a local port.
 
 pub mod address;
 pub(crate) mod environment;
 pub mod files;
 pub mod paths;
 pub(crate) mod systemctl;
+pub mod tcp_proxy;

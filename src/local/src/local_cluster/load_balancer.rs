@@ -7,12 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use kontiki_cluster::host::tcp_proxy;
+use tokio::net::TcpListener;
 
-/// Further connections wait in the kernel's accept queue.
 const MAX_CONNECTIONS: usize = 4_096;
 
 /// A server that does not accept a connection within this time is skipped.
@@ -24,61 +21,34 @@ pub async fn run(listen: SocketAddr, servers: Vec<SocketAddr>) -> Result<()> {
     let listener = TcpListener::bind(listen)
         .await
         .with_context(|| format!("cannot listen on {listen}"))?;
-    let servers: Arc<[SocketAddr]> = servers.into();
     let preferred = Arc::new(AtomicUsize::new(0));
-    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    loop {
-        let permit = permits
-            .clone()
-            .acquire_owned()
-            .await
-            .context("the semaphore is never closed")?;
-        let Ok((mut client, _)) = listener.accept().await else {
-            // Most likely out of file descriptors. Wait for some connections to close.
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            continue;
-        };
-        let servers = servers.clone();
+    let forward = |client| {
         let preferred = preferred.clone();
-        tokio::spawn(async move {
-            let _permit = permit;
-            if let Some(mut server) = connect(&servers, &preferred).await {
-                let _ = client.set_nodelay(true);
-                let _ = server.set_nodelay(true);
-                // An error means that one side closed the connection, which both sides already see.
-                let _ = copy_bidirectional(&mut client, &mut server).await;
-            }
-        });
-    }
-}
-
-async fn connect(servers: &[SocketAddr], preferred: &AtomicUsize) -> Option<TcpStream> {
-    let first = preferred.load(Ordering::Relaxed);
-    for i in 0..servers.len() {
-        let index = (first + i) % servers.len();
-        if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(servers[index])).await {
-            preferred.store(index, Ordering::Relaxed);
-            return Some(stream);
+        let mut servers = servers.clone();
+        async move {
+            let first = preferred.load(Ordering::Relaxed);
+            servers.rotate_left(first);
+            let (skipped, server) = tcp_proxy::connect_any(&servers, CONNECT_TIMEOUT).await?;
+            preferred.store((first + skipped) % servers.len(), Ordering::Relaxed);
+            tcp_proxy::splice(client, server).await
         }
-    }
-    None
+    };
+    match tcp_proxy::serve(&listener, MAX_CONNECTIONS, forward).await {}
 }
 
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
 
     use super::*;
+    use crate::host::ports::free_address;
 
     #[tokio::test]
     async fn load_balancer_skips_dead_server() {
-        let dead = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let alive = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let servers = vec![dead.local_addr().unwrap(), alive.local_addr().unwrap()];
-        drop(dead);
-        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let listen = front.local_addr().unwrap();
-        drop(front);
+        let servers = vec![free_address().unwrap(), alive.local_addr().unwrap()];
+        let listen = free_address().unwrap();
         let load_balancer = tokio::spawn(run(listen, servers));
         let server = tokio::spawn(async move {
             let (mut stream, _) = alive.accept().await.unwrap();

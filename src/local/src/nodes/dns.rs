@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use kontiki_cluster::host::tcp_proxy;
 use kontiki_machinery::cidr::IpFamily;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
@@ -112,14 +113,9 @@ async fn resolve(query: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-async fn forward_connection(mut client: TcpStream) -> io::Result<()> {
-    for resolver in host_resolvers().await? {
-        if let Ok(Ok(mut server)) = timeout(RESOLVER_TIMEOUT, TcpStream::connect(resolver)).await {
-            let copy = tokio::io::copy_bidirectional(&mut client, &mut server);
-            return timeout(CONNECTION_TIMEOUT, copy).await?.map(drop);
-        }
-    }
-    Err(io::Error::other("no resolver accepts connections"))
+async fn forward_connection(client: TcpStream) -> anyhow::Result<()> {
+    let (_, server) = tcp_proxy::connect_any(&host_resolvers().await?, RESOLVER_TIMEOUT).await?;
+    timeout(CONNECTION_TIMEOUT, tcp_proxy::splice(client, server)).await?
 }
 
 /// A host without DNS is normal, and the client reports its own failure.
@@ -165,7 +161,8 @@ impl Forwarder {
     /// Forwards queries until the future is dropped.
     pub(super) async fn run(self) {
         let mut queries = FuturesUnordered::new();
-        let mut connections = FuturesUnordered::new();
+        let connections = tcp_proxy::serve(&self.tcp, MAX_CONNECTIONS, forward_connection);
+        tokio::pin!(connections);
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         loop {
             tokio::select! {
@@ -174,17 +171,8 @@ impl Forwarder {
                         queries.push(self.forward_query(buffer[..length].to_vec(), client));
                     }));
                 }
-                accepted = self.tcp.accept(), if connections.len() < MAX_CONNECTIONS => {
-                    if accepted.is_err() {
-                        // Most likely out of file descriptors. Sleep to avoid a busy loop.
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                    }
-                    log_failure(accepted.map(|(client, _)| {
-                        connections.push(forward_connection(client));
-                    }));
-                }
                 Some(result) = queries.next() => log_failure(result),
-                Some(result) = connections.next() => log_failure(result),
+                never = &mut connections => match never {},
             }
         }
     }

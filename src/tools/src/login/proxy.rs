@@ -3,19 +3,19 @@
 //! TLS is end to end, so other users of the host gain nothing from access to the port.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
 use kontiki_cluster::host::address::host_port;
+use kontiki_cluster::host::tcp_proxy;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::profile::Profile;
 
 /// The proxy exits after this long without a connection.
 pub(super) const IDLE_TIMEOUT_SECS: u32 = 600;
-/// Further connections wait in the kernel's accept queue.
 const MAX_CONNECTIONS: usize = 200;
 /// Must be one second: idle time is counted in these intervals.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,24 +26,32 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn run(listener: std::net::TcpListener, dir: &Path) -> Result<()> {
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
-    let mut connections = FuturesUnordered::new();
-    let mut idle_secs = 0;
-    while idle_secs < IDLE_TIMEOUT_SECS && dir.exists() {
-        tokio::select! {
-            Ok((client, _)) = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
-                connections.push(forward_connection(client, dir))
-            }
-            // Errors are ignored: the client has already seen its connection close.
-            Some(_) = connections.next() => idle_secs = 0,
-            () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => {
-                idle_secs += u32::from(connections.is_empty())
+    let idle_secs = Arc::new(AtomicU32::new(0));
+    let forward = |client| {
+        idle_secs.store(0, Ordering::Relaxed);
+        let in_use = idle_secs.clone();
+        let dir = dir.to_owned();
+        async move {
+            let _in_use = in_use;
+            forward_connection(client, &dir).await
+        }
+    };
+    let unused = async {
+        while idle_secs.load(Ordering::Relaxed) < IDLE_TIMEOUT_SECS && dir.exists() {
+            tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+            // Each open connection holds a reference.
+            if Arc::strong_count(&idle_secs) == 1 {
+                idle_secs.fetch_add(1, Ordering::Relaxed);
             }
         }
+    };
+    tokio::select! {
+        never = tcp_proxy::serve(&listener, MAX_CONNECTIONS, forward) => match never {},
+        () = unused => Ok(()),
     }
-    Ok(())
 }
 
-async fn forward_connection(mut client: TcpStream, dir: &Path) -> Result<()> {
+async fn forward_connection(client: TcpStream, dir: &Path) -> Result<()> {
     // The plugin connects without sending data, only to check that the proxy is running.
     if client.peek(&mut [0]).await? == 0 {
         return Ok(());
@@ -53,10 +61,8 @@ async fn forward_connection(mut client: TcpStream, dir: &Path) -> Result<()> {
         .client()?
         .describe()
         .await?;
-    let mut server =
+    let server =
         tokio::time::timeout(SERVER_TIMEOUT, TcpStream::connect(host_port(&url))).await??;
     kontiki_proto::socket::tune_closely(&server, SERVER_TIMEOUT / 2, SERVER_TIMEOUT)?;
-    client.set_nodelay(true)?;
-    tokio::io::copy_bidirectional(&mut client, &mut server).await?;
-    Ok(())
+    tcp_proxy::splice(client, server).await
 }
