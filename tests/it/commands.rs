@@ -14,10 +14,9 @@ use kontiki_base::kv::{Kv as _, Op, PutReq, Txn};
 use kontiki_proto::client::EtcdKv;
 use kontiki_proto::env::SystemEnv;
 use kontiki_tests::cluster::kontiki_binary;
+use kontiki_tests::ports::free_ports;
 use kontiki_tests::stores::{StoreCluster, StoreKind};
 use kontiki_tests::{Output, run};
-
-use super::ports::free_ports;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -36,8 +36,6 @@ mod migration;
 mod networks;
 mod nodes;
 mod pod_certificates;
-#[path = "../src/ports.rs"]
-mod ports;
 mod recovery;
 mod registries;
 mod retried_creates;

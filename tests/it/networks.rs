@@ -8,11 +8,11 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
+use kontiki_tests::ports::free_ports;
 use kontiki_tests::{Output, run};
+use kontiki_wait::blocking::eventually;
 
-use crate::cluster::eventually;
 use crate::containers::CriCluster;
-use crate::ports::free_ports;
 
 /// A server on `node-2`, its Service, and a client on `node-1`.
 const MANIFESTS: &str = "

@@ -2,19 +2,16 @@
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use base64::Engine as _;
+use kontiki_wait::blocking::until_ok;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::ports::free_ports;
-use crate::run::run;
+use crate::run::{COMMAND_TIMEOUT, run};
 
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const MAX_POLLS: usize = 200;
 const MAX_CLICK_ATTEMPTS: usize = 10;
 /// The key of an element's ID in WebDriver's responses.
 const ELEMENT_KEY: &str = "element-6066-11e4-a52e-4f735466cecf";
@@ -79,7 +76,7 @@ impl Browser {
             "*",
             "--retry-connrefused",
             "--retry",
-            "5",
+            "7",
         ])
         .args(curl_args)
         .arg(format!("{}{path}", self.url));
@@ -110,15 +107,14 @@ impl Browser {
             "return document.querySelector({}).innerText",
             json!(selector)
         );
-        let mut text = String::new();
-        for _ in 0..MAX_POLLS {
-            text = self.evaluate(&script).as_str().unwrap_or_default().into();
+        until_ok(&format!("{selector} shows {expected:?}"), || {
+            let text: String = self.evaluate(&script).as_str().unwrap_or_default().into();
             if text.contains(expected) {
-                return text;
+                Ok(text)
+            } else {
+                Err(text)
             }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        panic!("{selector} does not show {expected:?}, but:\n{text}")
+        })
     }
 
     /// Clicks the button or option with this text, inside the element with this ID.

@@ -3,14 +3,15 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
+use kontiki_local::launch::child::log_tail;
 use serde_json::Value;
 
-use crate::run::{Output, run};
+use crate::run::{COMMAND_TIMEOUT, Output, etcdctl, run};
+use crate::turn::take_turn;
 
-/// Long enough to start or stop a cluster on a busy machine.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
+/// Shorter than [`COMMAND_TIMEOUT`], so that `up` can say what is not ready.
+const READY_TIMEOUT_FLAG: &str = "--timeout=480";
 
 /// A running cluster.
 #[derive(Debug)]
@@ -62,6 +63,7 @@ impl Cluster {
     /// # Panics
     /// Panics if the cluster does not start.
     pub fn start_with_binary(binary: PathBuf, servers: u8, nodes: u8, extra_args: &[&str]) -> Self {
+        take_turn();
         let cluster = Self {
             dir: tempfile::tempdir().expect("a temporary directory should be creatable"),
             binary,
@@ -91,6 +93,7 @@ impl Cluster {
             &nodes,
             "--while-process",
             &test_pid,
+            READY_TIMEOUT_FLAG,
         ];
         let runtime: &[&str] = if extra_args.contains(&"--runtime") {
             &[]
@@ -141,14 +144,7 @@ impl Cluster {
     /// Runs `etcdctl` against one member.
     pub fn etcdctl(&self, member: usize, args: &[&str]) -> Output {
         let endpoint = format!("http://127.0.0.1:{}", self.server(member)["client"]);
-        run(
-            Command::new("etcdctl")
-                .env("ETCDCTL_API", "3")
-                .arg("--endpoints")
-                .arg(endpoint)
-                .args(args),
-            COMMAND_TIMEOUT,
-        )
+        etcdctl(&endpoint, args)
     }
 
     /// Reads the state file of `kontiki up`.
@@ -177,10 +173,8 @@ impl Cluster {
             .flatten()
             .flatten()
         {
-            let text = std::fs::read_to_string(entry.path()).unwrap_or_default();
-            let tail: Vec<&str> = text.lines().rev().take(30).collect();
-            eprintln!("--- {}", entry.path().display());
-            tail.iter().rev().for_each(|line| eprintln!("{line}"));
+            let log = entry.path();
+            eprintln!("--- {}\n{}", log.display(), log_tail(&log));
         }
     }
 }

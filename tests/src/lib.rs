@@ -5,13 +5,15 @@ pub mod browser;
 pub mod cluster;
 pub mod collector;
 pub mod machine;
-mod ports;
+pub mod ports;
 pub mod python;
 pub mod run;
 pub mod script;
 pub mod stores;
+mod turn;
 
 pub use cluster::Cluster;
 pub use collector::Collector;
 pub use run::{Output, run};
 pub use stores::{StoreCluster, StoreKind};
+pub use turn::take_turn;

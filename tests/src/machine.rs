@@ -1,17 +1,22 @@
 //! A simulated machine for installation tests: a directory, a loopback address, and a fake systemd
 //! that runs the unit's `ExecStart` command.
 
-use std::fs::{self, File};
+use std::fs;
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
-use crate::cluster::kontiki_binary;
-use crate::ports::free_ports;
-use crate::run::{Output, run};
+use kontiki_local::launch::child::{Child, log_tail};
+use kontiki_local::launch::cluster::ServerAddresses;
+use kontiki_wait::blocking::until_ok;
+use nix::sys::signal::Signal;
 
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
+use crate::cluster::kontiki_binary;
+use crate::run::{COMMAND_TIMEOUT, Output, run};
+use crate::turn::take_turn;
+
 /// Like systemd's, this `restart` returns only after the old process has exited. Otherwise that
 /// process could answer the readiness check.
 const FAKE_SYSTEMCTL: &str = r#"#!/bin/sh
@@ -26,8 +31,8 @@ pub struct Machine {
     name: String,
     /// The machine's loopback address.
     pub ip: String,
-    /// The API port, the store's client port and the store's peer port.
-    ports: Vec<u16>,
+    /// Only the ports count. An agent listens on the API's.
+    ports: ServerAddresses,
     /// Additional environment variables of all commands, and of the service.
     pub env: Vec<(&'static str, &'static str)>,
     dir: tempfile::TempDir,
@@ -37,6 +42,7 @@ pub struct Machine {
 impl Machine {
     /// Creates a machine with nothing installed except the `kontiki` binary.
     pub fn new(name: &str, ip: &str) -> Self {
+        take_turn();
         let dir = tempfile::tempdir().expect("a temporary directory should be creatable");
         let systemctl = dir.path().join("systemctl");
         fs::write(&systemctl, FAKE_SYSTEMCTL).expect("the fake systemctl should be writable");
@@ -45,7 +51,7 @@ impl Machine {
         Self {
             name: name.into(),
             ip: ip.into(),
-            ports: free_ports(3),
+            ports: ServerAddresses::free().expect("there should be free ports"),
             env: Vec::new(),
             dir,
             service: None,
@@ -55,7 +61,7 @@ impl Machine {
     /// Gives this machine the address and ports of one that is down.
     pub fn take_address_of(&mut self, other: &Self) {
         self.ip.clone_from(&other.ip);
-        self.ports.clone_from(&other.ports);
+        self.ports = other.ports;
     }
 
     /// Resolves `path` against the machine's root directory.
@@ -65,12 +71,21 @@ impl Machine {
 
     /// Returns the `host:port` of the API, if the machine is a server.
     pub fn api_addr(&self) -> String {
-        format!("{}:{}", self.ip, self.ports[0])
+        self.addresses().api.to_string()
     }
 
     /// Returns the `host:port` of the store's client listener.
     pub fn store_addr(&self) -> String {
-        format!("{}:{}", self.ip, self.ports[1])
+        self.addresses().client.to_string()
+    }
+
+    fn addresses(&self) -> ServerAddresses {
+        let ip: IpAddr = self.ip.parse().expect("the IP address should be valid");
+        ServerAddresses {
+            client: (ip, self.ports.client.port()).into(),
+            peer: (ip, self.ports.peer.port()).into(),
+            api: (ip, self.ports.api.port()).into(),
+        }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -111,16 +126,11 @@ impl Machine {
     pub fn install(&mut self, line: &str) -> Output {
         let name = &self.name;
         let ip = &self.ip;
-        let api = self.api_addr();
-        let store = self.store_addr();
-        let peer = self.ports[2];
         let address_flags = if line.contains("kontiki server") {
-            format!(
-                "--advertise-address {ip} --listen-api {api} --listen-client {store} \
-                 --listen-peer {ip}:{peer}"
-            )
+            let listen = self.addresses().flags().join(" ");
+            format!("--advertise-address {ip} {listen}")
         } else {
-            format!("--node-ip {ip} --listen {api}")
+            format!("--node-ip {ip} --listen {}", self.addresses().api)
         };
         let mut command = self.command(&format!("{line} --prefix . --name {name} {address_flags}"));
         let installer = std::thread::spawn(move || run(&mut command, COMMAND_TIMEOUT));
@@ -158,70 +168,37 @@ impl Machine {
             .lines()
             .find_map(|line| line.strip_prefix("ExecStart="))
             .expect("the unit should have an ExecStart line");
-        let log = || {
-            File::options()
-                .create(true)
-                .append(true)
-                .open(self.file("log"))
-                .expect("the log should be writable")
-        };
-        self.service = Some(
-            self.command(line)
-                .stdout(log())
-                .stderr(log())
-                .spawn()
-                .expect("the unit's command starts"),
-        );
+        let service = Child::spawn(&mut self.command(line), self.file("log").into());
+        self.service = Some(service.expect("the unit's command should start"));
     }
 
     /// Returns whether the service's process is running.
     pub fn is_running(&mut self) -> bool {
         let service = self.service.as_mut();
-        service.is_some_and(|service| matches!(service.try_wait(), Ok(None)))
+        service.is_some_and(|service| matches!(service.exit_status(), Ok(None)))
     }
 
     /// Sends SIGTERM to the service without waiting for it to exit.
-    pub fn terminate(&self) {
-        let pid = self
-            .service
-            .as_ref()
-            .expect("the service should be running")
-            .id();
-        run(
-            Command::new("sh").args(["-c", &format!("kill {pid}")]),
-            COMMAND_TIMEOUT,
-        )
-        .expect_ok();
+    pub fn terminate(&mut self) {
+        let service = self.service.as_mut().expect("the service should run");
+        service
+            .signal(Signal::SIGTERM)
+            .expect("a child can be signalled");
     }
 
     /// Kills the service with SIGKILL.
     pub fn kill(&mut self) {
-        if let Some(mut service) = self.service.take() {
-            // The process may have exited already.
-            let _ = service.kill();
-            let _ = service.wait();
-        }
+        self.service = None;
     }
 
     /// Reruns a command until its stdout or stderr contains `expected`.
     #[track_caller]
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "a timeout for an external process needs the real clock"
-    )]
     pub fn wait_for_output(&self, line: &str, expected: &str) {
-        let started_at = std::time::Instant::now();
-        loop {
+        until_ok(&format!("`{line}` prints {expected:?}"), || {
             let output = self.run(line);
-            if output.stdout.contains(expected) || output.stderr.contains(expected) {
-                return;
-            }
-            assert!(
-                started_at.elapsed() < COMMAND_TIMEOUT / 2,
-                "`{line}` never printed {expected:?}: {output:?}"
-            );
-            std::thread::sleep(Duration::from_millis(200));
-        }
+            let is_found = output.stdout.contains(expected) || output.stderr.contains(expected);
+            is_found.then_some(()).ok_or(output)
+        });
     }
 }
 
@@ -229,13 +206,8 @@ impl Drop for Machine {
     fn drop(&mut self) {
         self.kill();
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.file("log")).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().collect();
-            eprintln!(
-                "--- {}\n{}",
-                self.name,
-                lines[lines.len().saturating_sub(20)..].join("\n")
-            );
+            let log = log_tail(self.file("log").as_ref());
+            eprintln!("--- {}\n{log}", self.name);
         }
     }
 }

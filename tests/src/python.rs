@@ -6,13 +6,11 @@ use std::time::Duration;
 
 use kontiki_skip::skip;
 
-use crate::run::{download, run};
+use crate::run::{COMMAND_TIMEOUT, download, run};
 
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
-
-/// Timeout for one package manager run. One test may hit it twice, and nextest kills that test
-/// after six minutes.
-pub const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(100);
+/// Timeout for one package manager run, which may hang if its registry is unreachable. One test may
+/// hit it twice, so nextest must allow more than that.
+pub const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The packages that a gRPC client needs.
 const PACKAGES: &[&str] = &[

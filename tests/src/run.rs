@@ -5,6 +5,10 @@ use std::time::{Duration, Instant};
 
 pub use kontiki_skip::have;
 
+/// The limit of the harness for one command. Only a test that hangs reaches it, even on a
+/// slow and busy machine.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// The result of a finished command.
 #[derive(Clone, Debug)]
 pub struct Output {
@@ -40,6 +44,16 @@ pub fn run(command: &mut Command, timeout: Duration) -> Output {
         panic!("{command:?} took longer than {timeout:?}")
     };
     output
+}
+
+/// Runs etcdctl, whose own timeouts are too short for a slow machine. `args` can override them.
+pub(crate) fn etcdctl(endpoints: &str, args: &[&str]) -> Output {
+    let mut command = Command::new("etcdctl");
+    command
+        .env("ETCDCTL_API", "3")
+        .args(["--endpoints", endpoints])
+        .args(["--dial-timeout=20s", "--command-timeout=20s"]);
+    run(command.args(args), COMMAND_TIMEOUT)
 }
 
 /// Runs a package manager, which may either fail or hang when its registry is unreachable.

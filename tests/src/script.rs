@@ -7,14 +7,10 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use regex::Regex;
 
-use crate::run::run;
-
-/// Long enough for a script on a busy machine.
-const SCRIPT_TIMEOUT: Duration = Duration::from_secs(150);
+use crate::run::{COMMAND_TIMEOUT, run};
 
 /// Regexes for values that differ between runs, and their replacements. They are applied in order.
 const REPLACEMENTS: &[(&str, &str)] = &[
@@ -80,7 +76,7 @@ pub fn run_script(script: &Path, dir: &Path, variables: &[(&str, String)]) -> St
         .arg(prelude)
         .arg(script);
     command.envs(variables.iter().map(|(name, value)| (name, value)));
-    let output = run(&mut command, SCRIPT_TIMEOUT);
+    let output = run(&mut command, COMMAND_TIMEOUT);
     normalize(&format!("{}{}", output.stdout, output.stderr), variables)
 }
 

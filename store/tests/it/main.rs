@@ -22,7 +22,6 @@ mod leadership;
 mod maintenance;
 mod member;
 mod metrics;
-#[path = "../../../tests/src/ports.rs"]
 mod ports;
 mod s3;
 mod snapshot;

@@ -3,8 +3,10 @@
 //! - [`tool`]: runs commands such as `ip`, `nft` and `mount`.
 //! - [`netns`]: named network namespaces, and the bridge that connects them.
 //! - [`ports`]: picks free ports.
+//! - `lock`: named locks between processes.
 //! - `routes`: the host's routing table.
 
+pub(crate) mod lock;
 pub mod netns;
 pub mod ports;
 pub(crate) mod routes;

@@ -8,10 +8,10 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr as UnixAddr, UnixListener};
 
 use parking_lot::Mutex;
+
+use super::lock::HostLock;
 
 /// Lies between the default ports of the second and the third server of `kontiki up`.
 const PORTS: Range<u16> = 12_400..22_300;
@@ -19,9 +19,8 @@ const PORTS: Range<u16> = 12_400..22_300;
 /// Each reservation holds a file descriptor, so only the newest ones are kept.
 const MAX_RESERVATIONS: usize = 128;
 
-/// Abstract Unix sockets that are named after the ports. They keep other callers, also in other
-/// processes, from picking a port on which nothing listens yet.
-static RESERVATIONS: Mutex<VecDeque<UnixListener>> = Mutex::new(VecDeque::new());
+/// These locks keep other callers from picking a port on which nothing listens yet.
+static RESERVATIONS: Mutex<VecDeque<HostLock>> = Mutex::new(VecDeque::new());
 
 /// Returns a loopback address that is not in use.
 ///
@@ -46,8 +45,8 @@ fn reserve_any(ports: impl Iterator<Item = u16>) -> io::Result<SocketAddr> {
 }
 
 fn reserve(port: u16) -> io::Result<SocketAddr> {
-    let name = UnixAddr::from_abstract_name(format!("kontiki-port-{port}"))?;
-    let reservation = UnixListener::bind_addr(&name)?;
+    let reservation =
+        HostLock::try_acquire(&format!("kontiki-port-{port}"))?.ok_or(io::ErrorKind::AddrInUse)?;
     let address = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr()?;
     let mut reservations = RESERVATIONS.lock();
     reservations.push_front(reservation);

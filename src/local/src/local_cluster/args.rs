@@ -9,6 +9,7 @@ use kontiki_cluster::host::paths::default_data_dir;
 use kontiki_cluster::sandbox::SandboxArgs;
 use kontiki_machinery::duration_flags::parse_interval;
 
+use super::agent_args::ContainerArgs;
 use super::node_pool::NodePoolArgs;
 use super::publish::PublishedPort;
 
@@ -53,6 +54,9 @@ pub struct UpArgs {
     /// File with the mirrors, CAs and credentials of image registries, as for `kontiki agent`
     #[arg(long, value_name = "FILE")]
     pub(crate) registries: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub(crate) containers: ContainerArgs,
 
     #[command(flatten)]
     pub(crate) network: NetworkArgs,

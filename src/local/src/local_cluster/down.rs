@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
 
 use super::args::DownArgs;
+use super::children::STOP_TIMEOUT;
 use super::layout::{Layout, State};
-use super::supervisor::STOP_TIMEOUT;
+use crate::launch::child::kernel_state;
 use crate::nodes::Testbed;
 
 /// Long enough for the supervisor to stop the agents, then the servers, and then remove the nodes.
@@ -116,14 +116,7 @@ async fn wait_for_exit(pids: &[i32], timeout: Duration) -> Vec<i32> {
 
 /// Returns whether a process exists and is not a zombie.
 pub(super) fn is_running(pid: i32) -> bool {
-    if pid <= 0 || kill(Pid::from_raw(pid), None) == Err(Errno::ESRCH) {
-        return false;
-    }
-    // A zombie has exited, but its parent has not reaped it yet.
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(") ")
-        .next()
-        .is_some_and(|rest| !rest.starts_with('Z') && !rest.is_empty())
+    kernel_state(pid).is_some_and(|state| state != 'Z')
 }
 
 /// Returns whether a PID from the state file still refers to the expected process, since PIDs are

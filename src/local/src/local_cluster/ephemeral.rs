@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_cluster::pki::local_ca::LocalCa;
 use tempfile::TempDir;
 use tokio::process::Command;
 
 use super::import::import_archives;
 use super::layout::Layout;
-use super::plan::Identities;
+use crate::launch::cluster::issue_admin;
 
 /// Call [`EphemeralCluster::stop`] before dropping it. Otherwise its processes run until this one
 /// exits.
@@ -96,7 +97,8 @@ impl EphemeralCluster {
             .first()
             .context("the cluster has no server")?
             .clone();
-        let Identities { ca, admin } = Identities::issue(&layout, &state)?;
+        let ca = LocalCa::open(&layout.pki_dir())?;
+        let admin = issue_admin(&ca)?;
         let ca_pem = std::fs::read(ca.ca_cert())?;
         let admin_pem = (std::fs::read(admin.cert)?, std::fs::read(admin.key)?);
         Ok(move |dir| Self {

@@ -116,15 +116,16 @@ fn read_base64(path: &Path) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local_cluster::plan::Identities;
+    use crate::launch::cluster::issue_admin;
 
     #[test]
     fn write_preserves_foreign_entries_and_user_edits() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::open(dir.path()).unwrap();
         let mut state = State::plan(1, 0, "hollow").unwrap();
-        let identities = Identities::issue(&layout, &state).unwrap();
-        let up = |state: &State| write(&layout, state, &identities.ca, &identities.admin);
+        let ca = LocalCa::open(&layout.pki_dir()).unwrap();
+        let admin = issue_admin(&ca).unwrap();
+        let up = |state: &State| write(&layout, state, &ca, &admin);
         up(&state).unwrap();
         let fresh = read(&layout.kubeconfig()).unwrap();
         assert_eq!(

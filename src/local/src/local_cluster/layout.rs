@@ -3,8 +3,6 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr as UnixAddr, UnixListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,7 +11,9 @@ use kontiki_control::cluster_network::ClusterNetwork;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
+use crate::host::lock::HostLock;
 use crate::host::ports::free_address;
+use crate::launch::cluster::{AGENT_PORT, ServerAddresses, server_name};
 
 /// The data directory of one cluster.
 #[derive(Clone, Debug)]
@@ -56,6 +56,12 @@ pub struct Server {
 }
 
 impl Server {
+    pub(super) fn addresses(&self) -> ServerAddresses {
+        let [client, peer, api] =
+            [self.client, self.peer, self.api].map(|port| (Ipv4Addr::LOCALHOST, port).into());
+        ServerAddresses { client, peer, api }
+    }
+
     pub(crate) fn peer_url(&self) -> String {
         format!("https://127.0.0.1:{}", self.peer)
     }
@@ -100,7 +106,6 @@ const LOAD_BALANCER_PORT: u16 = 6443;
 const API_PORT: u16 = 7443;
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-const AGENT_PORT: u16 = 10250;
 const PORT_STEP: u16 = 10_000;
 
 impl Layout {
@@ -126,7 +131,14 @@ impl Layout {
                 .collect::<std::io::Result<Vec<_>>>()
         });
         let names = names.with_context(|| format!("cannot read {}", dir.display()))?;
-        let initial_files = ["pki", "log", "up.lock", "up.json.new", "network.json"];
+        let initial_files = [
+            "pki",
+            "log",
+            "up.lock",
+            "up.json.new",
+            "network.json",
+            "nodes-resolv.conf",
+        ];
         Ok(names.iter().any(|name| name == "up.json")
             || names.iter().all(|name| {
                 initial_files
@@ -169,6 +181,11 @@ impl Layout {
     /// Returns the path of the image archive that is imported on every real node.
     pub(crate) fn images_archive(&self) -> PathBuf {
         self.dir.join("images.tar")
+    }
+
+    /// Returns the path of the copy of `--resolv-conf` that the nodes read.
+    pub(super) fn resolv_conf(&self) -> PathBuf {
+        self.dir.join("nodes-resolv.conf")
     }
 
     /// Returns the data directory of the process `name`.
@@ -246,10 +263,7 @@ impl Layout {
 
 /// Held from choosing ports until the processes listen on them. Otherwise two clusters that start
 /// at the same time would choose the same ports.
-///
-/// The lock is an abstract Unix socket. Like a port, it is scoped to the network namespace, is
-/// released when the process exits, and leaves no file.
-pub(crate) type StartupLock = UnixListener;
+pub(crate) type StartupLock = HostLock;
 
 /// Waits for the startup lock, and prints a message if that takes long.
 pub(crate) async fn acquire_startup_lock() -> Result<StartupLock> {
@@ -257,14 +271,11 @@ pub(crate) async fn acquire_startup_lock() -> Result<StartupLock> {
 }
 
 async fn acquire_named_lock(name: &str) -> Result<StartupLock> {
-    let address =
-        UnixAddr::from_abstract_name(name).context("invalid name for the startup lock")?;
     let mut tries = 0_u32;
     loop {
-        match UnixListener::bind_addr(&address) {
-            Ok(lock) => return Ok(lock),
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
-            Err(error) => return Err(error).context("cannot acquire the startup lock"),
+        let lock = HostLock::try_acquire(name).context("cannot acquire the startup lock")?;
+        if let Some(lock) = lock {
+            return Ok(lock);
         }
         tries += 1;
         if tries == 40 {
@@ -300,7 +311,7 @@ impl State {
                     )
                 };
                 Ok(Server {
-                    name: format!("server-{}", i + 1),
+                    name: server_name(i),
                     pid: 0,
                     api: ports.pick(API_PORT + u16::try_from(i)?)?,
                     client: ports.pick(shift(CLIENT_PORT))?,
@@ -434,11 +445,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let name = dir.path().display().to_string();
         let first = acquire_named_lock(&name).await.unwrap();
-        let second = tokio::spawn(async move { acquire_named_lock(&name).await.map(drop) });
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        assert!(!second.is_finished());
+        let mut second = std::pin::pin!(acquire_named_lock(&name));
+        assert!(futures::poll!(&mut second).is_pending());
         drop(first);
-        second.await.unwrap().unwrap();
+        second.await.unwrap();
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The development cluster of `kontiki up`, which runs entirely on this machine.
 //!
 //! - `args`: the flags of `kontiki up` and `kontiki down`.
+//! - `agent_args`: the flags that are passed on to every agent.
 //! - `up`: starts the cluster, and runs it until it is stopped.
 //! - `down`: stops the cluster, even if the supervisor was killed.
 //! - `ephemeral`: a cluster that another command starts for one test.
@@ -8,7 +9,7 @@
 //! - `layout`: paths, ports and the state file.
 //! - `sandbox`: a cluster that starts from a backup.
 //! - `plan`: the command line of each process.
-//! - `supervisor`: keeps the processes running.
+//! - `children`: runs the processes, and records their PIDs.
 //! - `signals`: the events that stop the cluster.
 //! - `node_pool`: adds and removes nodes for the cluster autoscaler.
 //! - `publish`: forwards local ports to the nodes.
@@ -16,7 +17,9 @@
 //! - `kubeconfig`: writes the kubeconfig.
 //! - `readiness`: waits until the cluster is ready, and shows progress.
 
+mod agent_args;
 pub mod args;
+mod children;
 pub mod down;
 pub mod ephemeral;
 pub mod import;
@@ -29,5 +32,4 @@ mod publish;
 pub mod readiness;
 mod sandbox;
 mod signals;
-mod supervisor;
 pub mod up;

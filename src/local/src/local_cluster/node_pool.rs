@@ -18,9 +18,10 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::{Request, Response, Status};
 
+use super::children::{self, StateFile};
 use super::layout::{Layout, Node, State};
 use super::readiness;
-use super::supervisor::{self, ProcessSpec, StateFile};
+use crate::launch::supervisor::ProcessSpec;
 use crate::nodes::Testbed;
 
 const NODE_GROUP_ID: &str = "up";
@@ -209,7 +210,7 @@ impl NodePool {
                 failed.get_or_init(|| error.to_string());
             } else {
                 state_file.update(|state| state.nodes.push(node.clone()));
-                supervisor::supervise(agent, state_file.clone(), stopped).await;
+                children::supervise(agent, state_file.clone(), stopped).await;
                 state_file.update(|state| state.nodes.retain(|other| other.name != node.name));
             }
             if let Ok(Some(Err(error))) =

@@ -1,307 +1,202 @@
-//! Builds the command line of each process of the cluster, and issues the certificates that it
-//! needs.
+//! Turns the flags of `kontiki up` and its state file into the command line of each process.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use kontiki_cluster::config::network::{join_list, to_flags};
-use kontiki_cluster::pki::leaf::CertFiles;
+use kontiki_cluster::config::network::to_flags;
 use kontiki_cluster::pki::local_ca::LocalCa;
-use kontiki_cluster::pki::profile::{Subject, server_names};
 use kontiki_machinery::cidr::IpFamily;
 
+use super::args::UpArgs;
 use super::layout::{Layout, Node, Sandbox, Server, State};
 use super::node_pool::SpareNode;
-use super::supervisor::ProcessSpec;
+use crate::launch::cluster::{StaticCluster, agent_flags, flag, server_flags};
+use crate::launch::supervisor::ProcessSpec;
 use crate::nodes::Testbed;
 
-/// The cluster's CA and admin credentials.
-pub(crate) struct Identities {
-    pub(crate) ca: LocalCa,
-    /// The client certificate for users, in `system:masters`.
-    pub(crate) admin: CertFiles,
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// Plans the processes of one run, and issues their certificates.
+pub(super) struct Planner<'a> {
+    args: &'a UpArgs,
+    layout: &'a Layout,
+    state: &'a State,
+    /// `None` if the nodes are simulated.
+    testbed: Option<&'a Testbed>,
+    /// The start of every command line: this binary and the global flags.
+    prefix: Vec<String>,
+    pub(super) cluster: StaticCluster,
 }
 
-impl Identities {
-    /// Opens or creates the CA, and issues the admin certificate.
-    pub(crate) fn issue(layout: &Layout, _state: &State) -> Result<Self> {
-        let ca = LocalCa::open(&layout.pki_dir())?;
-        let admin = Subject {
-            user: "kontiki-admin".into(),
-            groups: vec!["system:masters".into()],
-            names: vec![],
+impl<'a> Planner<'a> {
+    pub(super) fn new(
+        args: &'a UpArgs,
+        layout: &'a Layout,
+        state: &'a State,
+        testbed: Option<&'a Testbed>,
+        otlp_endpoint: Option<&str>,
+    ) -> Result<Self> {
+        let binary =
+            std::env::current_exe().context("cannot determine the path of the kontiki binary")?;
+        let binary = binary
+            .to_str()
+            .context("the path of the kontiki binary is not valid UTF-8")?;
+        let mut prefix = vec![binary.to_owned()];
+        prefix.extend(otlp_endpoint.map(|url| flag("otlp-endpoint", url)));
+        let host = testbed.map_or(LOOPBACK, Testbed::host_ip);
+        let endpoint = |server: &Server| SocketAddr::new(host, server.api);
+        let cluster = StaticCluster {
+            ca: LocalCa::open(&layout.pki_dir())?,
+            network: layout.network()?,
+            servers: state.servers.iter().map(Server::addresses).collect(),
+            endpoints: state.servers.iter().map(endpoint).collect(),
         };
-        let admin = ca.issue("admin", &admin)?;
-        Ok(Self { ca, admin })
-    }
-}
-
-/// Returns the specs of all processes, servers first.
-pub(crate) fn process_specs(
-    layout: &Layout,
-    state: &State,
-    identities: &Identities,
-    testbed: Option<&Testbed>,
-    otlp_endpoint: Option<&str>,
-) -> Result<Vec<ProcessSpec>> {
-    let prefix = base_command(otlp_endpoint)?;
-    let host = server_ip(testbed);
-    let mut specs = Vec::new();
-    for server in &state.servers {
-        specs.push(server_spec(
-            layout, state, identities, server, &prefix, host,
-        )?);
-    }
-    for (index, node) in state.nodes.iter().enumerate() {
-        specs.push(node_spec(
+        Ok(Self {
+            args,
             layout,
             state,
-            identities,
-            node,
-            &prefix,
-            host,
-            testbed.map(|t| (t, index)),
-        )?);
-    }
-    Ok(specs)
-}
-
-/// Returns the nodes that the autoscaler can add, up to a cluster size of `max_nodes`.
-pub(super) fn spare_nodes(
-    layout: &Layout,
-    state: &State,
-    identities: &Identities,
-    testbed: Option<&Testbed>,
-    otlp_endpoint: Option<&str>,
-    max_nodes: usize,
-) -> Result<Vec<SpareNode>> {
-    let prefix = base_command(otlp_endpoint)?;
-    let host = server_ip(testbed);
-    let spare = |(index, mut node): (usize, Node)| {
-        // Simulated nodes share the host's ports, and a port that is free now may be in use when
-        // the node is added.
-        node.port = if testbed.is_some() { node.port } else { 0 };
-        Ok(SpareNode {
-            index,
-            agent: node_spec(
-                layout,
-                state,
-                identities,
-                &node,
-                &prefix,
-                host,
-                testbed.map(|t| (t, index)),
-            )?,
-            node,
+            testbed,
+            prefix,
+            cluster,
         })
-    };
-    State::plan(0, max_nodes, &state.runtime)?
-        .nodes
-        .into_iter()
-        .enumerate()
-        .skip(state.nodes.len())
-        .map(spare)
-        .collect()
-}
-
-/// Returns the start of every command line: this binary and the global flags.
-fn base_command(otlp_endpoint: Option<&str>) -> Result<Vec<String>> {
-    let prefix =
-        std::env::current_exe().context("cannot determine the path of the kontiki binary")?;
-    let mut prefix = vec![
-        prefix
-            .to_str()
-            .context("the path of the kontiki binary is not valid UTF-8")?
-            .to_owned(),
-    ];
-    prefix.extend(otlp_endpoint.map(|url| format!("--otlp-endpoint={url}")));
-    Ok(prefix)
-}
-
-fn comma_separated<'a>(items: impl Iterator<Item = String> + 'a) -> String {
-    items.collect::<Vec<_>>().join(",")
-}
-
-fn path_arg(path: &Path) -> String {
-    path.to_string_lossy().into_owned()
-}
-
-fn server_spec(
-    layout: &Layout,
-    state: &State,
-    identities: &Identities,
-    server: &Server,
-    prefix: &[String],
-    host: IpAddr,
-) -> Result<ProcessSpec> {
-    let network = layout.network()?;
-    let names = server_names(&network).chain([server.name.clone(), host.to_string()]);
-    let subject = Subject {
-        user: format!("kontiki:{}", server.name),
-        groups: vec!["system:masters".into()],
-        names: names.collect(),
-    };
-    // Certificates are reused across runs, but the address changes with the runtime or the subnet,
-    // so each address gets its own certificate.
-    let files = identities
-        .ca
-        .issue(&format!("{}-{host}", server.name), &subject)?;
-    // Real nodes are in their own network namespaces and cannot reach the host's loopback.
-    let listen = if host.is_loopback() {
-        IpAddr::V4(Ipv4Addr::LOCALHOST)
-    } else {
-        IpFamily::of(host).unspecified()
-    };
-    let mut command = prefix.to_vec();
-    command.extend(["server".into(), "--enable-experiments".into()]);
-    let mut flag = |name: &str, value: String| command.push(format!("--{name}={value}"));
-    flag("name", server.name.clone());
-    flag("data-dir", path_arg(&layout.process_dir(&server.name)));
-    flag("listen-client", format!("127.0.0.1:{}", server.client));
-    flag("listen-peer", format!("127.0.0.1:{}", server.peer));
-    flag(
-        "initial-cluster",
-        comma_separated(
-            state
-                .servers
-                .iter()
-                .map(|s| format!("{}={}", s.name, s.peer_url())),
-        ),
-    );
-    flag(
-        "listen-api",
-        SocketAddr::new(listen, server.api).to_string(),
-    );
-    for (name, value) in to_flags(&network) {
-        flag(name, value);
     }
-    flag(
-        "api-servers",
-        comma_separated(
-            state
-                .servers
-                .iter()
-                .map(|s| format!("https://127.0.0.1:{}", s.api)),
-        ),
-    );
-    flag(
-        "api-endpoints",
-        comma_separated(
-            state
-                .servers
-                .iter()
-                .map(|s| SocketAddr::new(host, s.api).to_string()),
-        ),
-    );
-    // Sign CSRs with a separate CA, whose certificates are valid for the API but not for the store.
-    let signer = LocalCa::open(&layout.pki_dir().join("signer"))?.ca_cert();
-    flag("cluster-signing-cert-file", path_arg(&signer));
-    flag(
-        "cluster-signing-key-file",
-        path_arg(&signer.with_extension("key")),
-    );
-    flag("ca", path_arg(&identities.ca.ca_cert()));
-    flag("cert", path_arg(&files.cert));
-    flag("key", path_arg(&files.key));
-    command.extend(state.sandbox.iter().flat_map(Sandbox::server_flags));
-    Ok(ProcessSpec {
-        name: server.name.clone(),
-        command,
-        log: layout.log_file(&server.name),
-    })
-}
 
-fn node_spec(
-    layout: &Layout,
-    state: &State,
-    identities: &Identities,
-    node: &Node,
-    prefix: &[String],
-    host: IpAddr,
-    testbed: Option<(&Testbed, usize)>,
-) -> Result<ProcessSpec> {
-    let ip = testbed.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |(t, index)| {
-        t.node_plan(index).ip
-    });
-    let simulated = state.sandbox.iter().flat_map(|sandbox| &sandbox.nodes);
-    let simulated = (state.nodes.iter().zip(simulated))
-        .find_map(|(process, simulated)| (process.name == node.name).then_some(simulated));
-    let name = simulated.map_or(&node.name, |simulated| &simulated.name);
-    let subject = Subject {
-        user: format!("system:node:{name}"),
-        groups: vec!["system:nodes".into()],
-        names: vec![name.clone(), ip.to_string()],
-    };
-    let files = identities
-        .ca
-        .issue(&format!("{}-{ip}", node.name), &subject)?;
-    let mut command = prefix.to_vec();
-    command.extend(["agent".into(), "--enable-experiments".into()]);
-    let mut flag = |name: &str, value: String| command.push(format!("--{name}={value}"));
-    flag("name", name.clone());
-    flag("data-dir", path_arg(&layout.process_dir(&node.name)));
-    flag(
-        "servers",
-        comma_separated(
-            state
-                .servers
-                .iter()
-                .map(|s| format!("https://{}", SocketAddr::new(host, s.api))),
-        ),
-    );
-    flag("listen", SocketAddr::new(ip, node.port).to_string());
-    let ips = testbed.map_or_else(|| vec![ip], |(t, index)| t.node_plan(index).ips);
-    flag("node-ip", join_list(ips));
-    flag("ca", path_arg(&identities.ca.ca_cert()));
-    flag("cert", path_arg(&files.cert));
-    flag("key", path_arg(&files.key));
-    command.extend(simulated.iter().flat_map(|node| node.flags.clone()));
-    if let Some((testbed, index)) = testbed {
-        let node = testbed.node_plan(index);
-        command.extend(node.agent_flags());
-        command = node.enter(command);
+    pub(super) fn servers(&self) -> Result<Vec<ProcessSpec>> {
+        let indexes = 0..self.state.servers.len();
+        indexes.map(|index| self.server(index)).collect()
     }
-    Ok(ProcessSpec {
-        name: node.name.clone(),
-        command,
-        log: layout.log_file(&node.name),
-    })
+
+    pub(super) fn agents(&self) -> Result<Vec<ProcessSpec>> {
+        let nodes = self.state.nodes.iter().enumerate();
+        nodes.map(|(index, node)| self.agent(index, node)).collect()
+    }
+
+    /// Returns the nodes that the autoscaler can add.
+    pub(super) fn spare_nodes(&self) -> Result<Vec<SpareNode>> {
+        let spare = |(index, mut node): (usize, Node)| {
+            // Simulated nodes share the host's ports, and a port that is free now may be in use
+            // when the node is added.
+            node.port = if self.testbed.is_some() { node.port } else { 0 };
+            let agent = self.agent(index, &node)?;
+            Ok(SpareNode { index, node, agent })
+        };
+        let max_nodes = self.args.pool.max_nodes.map_or(0, usize::from);
+        let nodes = State::plan(0, max_nodes, &self.state.runtime)?.nodes;
+        let nodes = nodes.into_iter().enumerate();
+        nodes.skip(self.state.nodes.len()).map(spare).collect()
+    }
+
+    fn server(&self, index: usize) -> Result<ProcessSpec> {
+        let Self {
+            layout, cluster, ..
+        } = self;
+        let name = &self.state.servers[index].name;
+        let host = cluster.endpoints[index].ip();
+        let mut listen = cluster.servers[index];
+        if !host.is_loopback() {
+            // Real nodes are in their own network namespaces and cannot reach the host's loopback.
+            listen.api.set_ip(IpFamily::of(host).unspecified());
+        }
+        // CSRs have a separate CA, whose certificates are valid for the API but not for the store.
+        let signer = LocalCa::open(&layout.pki_dir().join("signer"))?.ca_cert();
+        let signer_key = signer.with_extension("key");
+        let mut command = self.prefix.clone();
+        command.extend(cluster.server_command(index, &cert_name(name, host))?);
+        command.extend(server_flags(name, &layout.process_dir(name), listen));
+        command.extend([
+            "--enable-experiments".into(),
+            cluster.endpoints_flag(),
+            flag("cluster-signing-cert-file", signer.display()),
+            flag("cluster-signing-key-file", signer_key.display()),
+        ]);
+        command.extend(to_flags(&cluster.network).map(|(name, value)| flag(name, value)));
+        command.extend(self.state.sandbox.iter().flat_map(Sandbox::server_flags));
+        command.extend(self.args.pool.server_flags(layout));
+        Ok(ProcessSpec::new(name, command, layout.log_file(name)))
+    }
+
+    fn agent(&self, index: usize, node: &Node) -> Result<ProcessSpec> {
+        let real = self.testbed.map(|testbed| testbed.node_plan(index));
+        let (ip, ips) = match &real {
+            Some(real) => (real.ip, real.ips.clone()),
+            None => (LOOPBACK, vec![LOOPBACK]),
+        };
+        let sandbox = self.state.sandbox.as_ref();
+        let simulated = sandbox.and_then(|sandbox| sandbox.nodes.get(index));
+        let name = simulated.map_or(&node.name, |simulated| &simulated.name);
+        let data_dir = self.layout.process_dir(&node.name);
+        let cert_name = cert_name(&node.name, ip);
+        let mut command = self.prefix.clone();
+        command.extend(self.cluster.agent_command(name, ip, &cert_name)?);
+        command.extend(agent_flags(name, &data_dir, (ip, node.port).into(), &ips));
+        command.push("--enable-experiments".into());
+        command.extend(simulated.iter().flat_map(|node| node.flags.clone()));
+        command.extend(self.args.containers.agent_flags(self.layout));
+        if let Some(file) = &self.args.registries {
+            // Agents run in another working directory.
+            command.push(flag("registries", std::path::absolute(file)?.display()));
+        }
+        if let Some(real) = real {
+            command.extend(real.agent_flags());
+            command = real.enter(command);
+        }
+        let log = self.layout.log_file(&node.name);
+        Ok(ProcessSpec::new(&node.name, command, log))
+    }
 }
 
-/// Returns the IP address at which pods and agents reach the servers.
-fn server_ip(testbed: Option<&Testbed>) -> IpAddr {
-    testbed.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |t| t.host_ip())
+/// Certificates are reused across runs, but addresses change with the runtime or the subnet, so each
+/// address gets its own certificate.
+fn cert_name(process: &str, ip: IpAddr) -> String {
+    format!("{process}-{ip}")
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::{Args, FromArgMatches};
+    use kontiki_cluster::config::agent::AgentArgs;
+
     use super::*;
+
+    fn parse<T: Args + FromArgMatches>(line: &str) -> T {
+        let command = T::augment_args(clap::Command::new("kontiki"));
+        T::from_arg_matches(&command.try_get_matches_from(line.split(' ')).unwrap()).unwrap()
+    }
 
     #[test]
     fn server_gets_new_certificate_when_its_address_changes() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::open(dir.path()).unwrap();
         let state = State::plan(1, 0, "hollow").unwrap();
-        let identities = Identities::issue(&layout, &state).unwrap();
-        let prefix = ["kontiki".to_owned()];
-        let certificate = |host: &str| {
-            let spec = server_spec(
-                &layout,
-                &state,
-                &identities,
-                &state.servers[0],
-                &prefix,
-                host.parse().unwrap(),
-            )
-            .unwrap();
-            spec.command
-                .into_iter()
-                .find(|arg| arg.starts_with("--cert="))
-                .unwrap()
+        let args = parse("up");
+        let mut planner = Planner::new(&args, &layout, &state, None, None).unwrap();
+        let mut certificate = |host: &str| {
+            planner.cluster.endpoints[0].set_ip(host.parse().unwrap());
+            let mut command = planner.server(0).unwrap().command.into_iter();
+            command.find(|arg| arg.starts_with("--cert=")).unwrap()
         };
         let simulated = certificate("127.0.0.1");
         assert_ne!(simulated, certificate("10.240.3.254"));
         assert_eq!(simulated, certificate("127.0.0.1"));
+    }
+
+    #[test]
+    fn container_flags_reach_all_agents_and_need_real_nodes() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::open(dir.path()).unwrap();
+        let state = State::plan(1, 1, "cri").unwrap();
+        let args: UpArgs =
+            parse("up --max-nodes 2 --resolv-conf /dev/null --seccomp-default --pod-max-pids 9");
+        args.containers.prepare(&layout, false).unwrap_err();
+        args.containers.prepare(&layout, true).unwrap();
+        assert!(layout.resolv_conf().is_file());
+        let planner = Planner::new(&args, &layout, &state, None, None).unwrap();
+        let spare = planner.spare_nodes().unwrap().remove(0).agent;
+        for agent in [planner.agents().unwrap().remove(0), spare] {
+            let line = agent.command[1..].join(" ");
+            let expected = "resolv.conf --seccomp-default=true --pod-max-pids=9";
+            assert!(line.contains(expected), "{line}");
+            assert_eq!(parse::<AgentArgs>(&line).name, agent.name);
+        }
     }
 }

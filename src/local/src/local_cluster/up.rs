@@ -2,25 +2,21 @@
 
 use std::io::Write as _;
 use std::io::{Seek as _, SeekFrom};
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::LocalBoxFuture;
 use nix::sys::signal::Signal;
-use tokio::sync::watch;
 
 use super::args::{Runtime, UpArgs};
+use super::children::{Group, StateFile};
 use super::layout::{Layout, StartupLock, State};
-use super::plan::Identities;
+use super::plan::Planner;
 use super::signals::Signals;
-use super::supervisor::StateFile;
-use super::{
-    down, kubeconfig, layout, load_balancer, node_pool, plan, publish, readiness, sandbox,
-    supervisor,
-};
+use super::{down, kubeconfig, layout, load_balancer, node_pool, publish, readiness, sandbox};
+use crate::launch::child::log_to;
+use crate::launch::cluster::issue_admin;
 use crate::nodes;
 use crate::nodes::Testbed;
 
@@ -50,7 +46,7 @@ async fn run_cluster(args: &UpArgs, otlp_endpoint: Option<&str>) -> Result<()> {
         }
     }
     let lock = layout.lock()?;
-    // Random ports rarely collide, but real nodes also need a subnet of their own.
+    // Random ports are reserved, but real nodes also change the host's mounts and firewall.
     let startup_lock = match (args.any_ports, args.runtime) {
         (true, Runtime::Hollow) => None,
         _ => Some(layout::acquire_startup_lock().await?),
@@ -73,6 +69,7 @@ async fn prepare(args: &UpArgs, layout: &Layout) -> Result<State> {
         None => (choose_runtime(args.runtime)?, args.nodes.into()),
     };
     publish::check(&args.publish, runtime == "cri" && args.nodes > 0)?;
+    args.containers.prepare(layout, runtime == "cri")?;
     let existing_network = previous.as_ref().map(|_| layout.network()).transpose()?;
     let network = args.network.resolve(existing_network)?;
     if let Some(range) = network
@@ -222,60 +219,14 @@ async fn serve(
 ) -> Result<()> {
     let dns = testbed.map(Testbed::forward_dns).transpose()?;
     let dns = dns.map(tokio::spawn);
-    let identities = Identities::issue(layout, &state)?;
-    kubeconfig::write(layout, &state, &identities.ca, &identities.admin)?;
-    let mut specs = plan::process_specs(layout, &state, &identities, testbed, otlp)?;
+    let planner = Planner::new(args, layout, &state, testbed, otlp)?;
+    let ca = &planner.cluster.ca;
+    kubeconfig::write(layout, &state, ca, &issue_admin(ca)?)?;
     let state_file = StateFile::new(layout.clone(), state.clone());
-    let mut spares = plan::spare_nodes(
-        layout,
-        &state,
-        &identities,
-        testbed,
-        otlp,
-        args.pool.max_nodes.map_or(0, usize::from),
-    )?;
-    if let Some(file) = &args.registries {
-        // Agents run in another working directory.
-        let flag = format!("--registries={}", std::path::absolute(file)?.display());
-        let agents = specs.iter_mut().skip(state.servers.len());
-        for agent in agents.chain(spares.iter_mut().map(|spare| &mut spare.agent)) {
-            agent.command.push(flag.clone());
-        }
-    }
-    let pool = node_pool::NodePool::open(layout, &state_file, testbed, spares)?;
-    let (stop, stopped) = watch::channel(false);
-    let (agents, mut servers): (Vec<_>, Vec<_>) = specs
-        .into_iter()
-        .partition(|spec| spec.name.starts_with("node-"));
-    servers
-        .iter_mut()
-        .for_each(|server| server.command.extend(args.pool.server_flags(layout)));
-    let (stop_servers, servers_stopped) = watch::channel(false);
-    let servers: Vec<_> = servers
-        .into_iter()
-        .map(|s| {
-            tokio::spawn(supervisor::supervise(
-                s,
-                state_file.clone(),
-                servers_stopped.clone(),
-            ))
-        })
-        .collect();
-    let agents: Vec<_> = agents
-        .into_iter()
-        .map(|s| {
-            tokio::spawn(supervisor::supervise(
-                s,
-                state_file.clone(),
-                stopped.clone(),
-            ))
-        })
-        .collect();
-    let targets = state
-        .servers
-        .iter()
-        .map(|s| SocketAddr::from((Ipv4Addr::LOCALHOST, s.api)))
-        .collect();
+    let pool = node_pool::NodePool::open(layout, &state_file, testbed, planner.spare_nodes()?)?;
+    let [servers, agents] =
+        [planner.servers()?, planner.agents()?].map(|specs| Group::start(specs, &state_file));
+    let targets = planner.cluster.servers.iter().map(|s| s.api).collect();
     let load_balancer = tokio::spawn(load_balancer::run(state.forward, targets));
 
     let mut failed = None;
@@ -299,13 +250,11 @@ async fn serve(
     }
     print_status(&format!(
         "stopping {} agents and {} servers",
-        agents.len(),
-        servers.len()
+        state.nodes.len(),
+        state.servers.len()
     ));
-    let _ = stop.send(true);
-    join_supervisors(agents).await;
-    let _ = stop_servers.send(true);
-    join_supervisors(servers).await;
+    agents.stop().await;
+    servers.stop().await;
     pool.close().await;
     dns.iter().for_each(tokio::task::JoinHandle::abort);
     failed.unwrap_or(Ok(()))
@@ -354,14 +303,6 @@ async fn create_nodes(layout: &Layout, testbed: &Testbed, signals: &mut Signals)
     }
 }
 
-async fn join_supervisors(tasks: Vec<tokio::task::JoinHandle<()>>) {
-    for task in tasks {
-        if let Err(e) = task.await {
-            tracing::error!(error = %e, "a supervisor panicked");
-        }
-    }
-}
-
 /// Returns the error with which the supervisor exited, if it is in its log after the offset
 /// `start`.
 fn last_error(log_path: &Path, start: u64) -> Option<String> {
@@ -381,26 +322,16 @@ async fn detach(args: &UpArgs, layout: &Layout) -> Result<()> {
         choose_runtime(args.runtime)?;
     }
     let log_path = layout.log_file("up");
-    let log = std::fs::OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(&log_path);
-    let log = log.with_context(|| format!("cannot write {}", log_path.display()))?;
-    let log_start = log.metadata().map_or(0, |metadata| metadata.len());
-    let mut child = tokio::process::Command::new(
+    let log_start = log_path.metadata().map_or(0, |metadata| metadata.len());
+    let mut command = tokio::process::Command::new(
         std::env::current_exe().context("cannot determine the path of the kontiki binary")?,
-    )
-    .args(std::env::args_os().skip(1))
-    .env(DETACHED_ENV, "1")
-    .stdin(Stdio::null())
-    .stdout(
-        log.try_clone()
-            .context("cannot duplicate the log file descriptor")?,
-    )
-    .stderr(log)
-    .process_group(0)
-    .spawn()
-    .context("cannot start the supervisor")?;
+    );
+    command
+        .args(std::env::args_os().skip(1))
+        .env(DETACHED_ENV, "1")
+        .process_group(0);
+    log_to(command.as_std_mut(), &log_path)?;
+    let mut child = command.spawn().context("cannot start the supervisor")?;
     let pid = child
         .id()
         .and_then(|id| i32::try_from(id).ok())

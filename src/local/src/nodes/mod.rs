@@ -53,6 +53,8 @@ pub(crate) use plan::{NodePlan, Plan, overlaps_node_network};
 pub use preflight::preflight;
 pub use standalone::StandaloneNode;
 
+use crate::host::lock::HostLock;
+
 /// A running or planned set of nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Testbed {
@@ -60,19 +62,23 @@ pub(crate) struct Testbed {
     /// Held shared while nodes are created or removed, and exclusively while containerd is
     /// restarted, because containerd looks dead on a partly created node.
     change_lock: Arc<RwLock<()>>,
+    _subnet_reservation: Option<Arc<HostLock>>,
 }
 
 impl Testbed {
     /// Chooses names, addresses and directories without changing the host. The same arguments give
-    /// the same plan, except for the subnet, which is one that is not in use on this host.
+    /// the same plan, except for the subnet, which is neither in use on this host nor planned by
+    /// another testbed.
     ///
     /// # Errors
     /// If there are more nodes than addresses, or the data directory's path is too long for a Unix
     /// socket in it.
     pub(crate) fn plan(data_dir: &Path, nodes: usize) -> Result<Self, TestbedError> {
+        let (plan, reservation) = network::plan_with_subnet(data_dir, nodes)?;
         Ok(Self {
-            plan: Plan::new(data_dir, nodes, &network::routes()?)?,
+            plan,
             change_lock: Arc::default(),
+            _subnet_reservation: reservation.map(Arc::new),
         })
     }
 
@@ -183,8 +189,12 @@ impl Testbed {
         if !exists {
             return Ok(());
         }
-        let change_lock = Arc::default();
-        Self { plan, change_lock }.down()
+        let testbed = Self {
+            plan,
+            change_lock: Arc::default(),
+            _subnet_reservation: None,
+        };
+        testbed.down()
     }
 
     /// Returns a future that forwards the nodes' DNS queries to the host's resolvers until it is

@@ -9,6 +9,7 @@ use kontiki_machinery::cidr::{IpFamily, Ipv4Net};
 
 use super::exec::{TestbedError, ip, output, with_path};
 use super::plan::{NodePlan, Plan, SUBNET_POOL};
+use crate::host::lock::HostLock;
 use crate::host::netns;
 use crate::host::routes::{self, HostRoute};
 
@@ -91,9 +92,32 @@ fn subnet(plan: &Plan) -> Ipv4Net {
     Ipv4Net::new_assert(plan.host_address, 24).trunc()
 }
 
-/// Returns the host's routes into the range from which testbeds choose their subnets.
-pub(super) fn routes() -> Result<Vec<HostRoute>, TestbedError> {
-    routes_into(SUBNET_POOL)
+/// Plans a testbed in the subnet that it already has, or else in a free one. Until the bridge
+/// exists, no route shows that a new subnet is taken, so the returned lock reserves it.
+pub(super) fn plan_with_subnet(
+    data_dir: &Path,
+    nodes: usize,
+) -> Result<(Plan, Option<HostLock>), TestbedError> {
+    let mut taken = routes_into(SUBNET_POOL)?;
+    loop {
+        let plan = Plan::new(data_dir, nodes, &taken)?;
+        if taken
+            .iter()
+            .any(|route| route.devices.contains(&plan.uplink))
+        {
+            return Ok((plan, None));
+        }
+        let subnet = subnet(&plan);
+        let reservation = HostLock::try_acquire(&format!("kontiki-subnet-{subnet}"))
+            .map_err(|error| TestbedError::Plan(format!("cannot reserve {subnet}: {error}")))?;
+        if reservation.is_some() {
+            return Ok((plan, reservation));
+        }
+        taken.push(HostRoute {
+            destination: subnet,
+            devices: Vec::new(),
+        });
+    }
 }
 
 fn routes_into(range: Ipv4Net) -> Result<Vec<HostRoute>, TestbedError> {
@@ -102,7 +126,7 @@ fn routes_into(range: Ipv4Net) -> Result<Vec<HostRoute>, TestbedError> {
     Ok(routes)
 }
 
-/// Fails if the subnet is in use. Another cluster may have taken it since it was chosen.
+/// Fails if the subnet is in use. Another program may have taken it since it was chosen.
 fn ensure_subnet_is_free(plan: &Plan) -> Result<(), TestbedError> {
     let subnet = subnet(plan);
     let Some(route) = routes_into(subnet)?.pop() else {

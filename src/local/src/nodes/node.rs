@@ -18,6 +18,7 @@ use super::preflight::find_cni_plugins;
 use super::{cgroup, containerd, dns, mount_points, network};
 use crate::host::netns;
 use crate::host::tool::ToolError;
+use crate::launch::child::log_to;
 
 /// containerd normally responds within 0.2 s, but can take a hundred times as long on a host that
 /// is busy compiling.
@@ -164,20 +165,8 @@ fn spawn_detached(
     log: &str,
     pid_file: &Path,
 ) -> Result<(), TestbedError> {
-    let path = node.runtime_dir().join("log").join(log);
-    let file = with_path(
-        &path,
-        std::fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&path),
-    )?;
-    let stderr_file = with_path(&path, file.try_clone())?;
-    let spawned = command
-        .stdin(input)
-        .stdout(file)
-        .stderr(stderr_file)
-        .spawn();
+    log_to(command, &node.runtime_dir().join("log").join(log))?;
+    let spawned = command.stdin(input).spawn();
     let child = spawned.map_err(|cause| ToolError::Spawn {
         command: log.to_owned(),
         cause,

@@ -56,8 +56,15 @@ fn import_command_makes_archive_path_absolute() {
     );
 }
 
+#[test]
+fn testbeds_that_prefer_the_same_subnet_get_different_ones_before_either_is_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let [first, second] = [(); 2].map(|()| Testbed::plan(dir.path(), 0).unwrap());
+    assert_ne!(first.host_ip(), second.host_ip());
+}
+
 /// Runs `body` with a planned testbed, and tears it down even if `body` panics.
-fn with_testbed(nodes: usize, body: impl FnOnce(&Testbed) + std::panic::UnwindSafe) {
+fn with_testbed(nodes: usize, body: impl FnOnce(&Testbed)) {
     if let Err(missing) = preflight() {
         kontiki_skip::skip(missing);
         return;
@@ -65,7 +72,7 @@ fn with_testbed(nodes: usize, body: impl FnOnce(&Testbed) + std::panic::UnwindSa
     let dir = tempfile::tempdir().unwrap();
     let testbed = Testbed::plan(dir.path(), nodes).unwrap();
     assert_eq!(host_resources(testbed.layout()), NO_RESOURCES);
-    let outcome = std::panic::catch_unwind(|| body(&testbed));
+    let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| body(&testbed)));
     testbed.down().unwrap();
     assert_eq!(host_resources(testbed.layout()), NO_RESOURCES);
     if let Err(panic) = outcome {
@@ -283,12 +290,10 @@ fn containerd_is_restarted_only_when_it_has_died() {
         assert_eq!(pid(), first);
 
         node::kill_containerd(node).unwrap();
-        let is_back = (0..600).any(|_| {
-            std::thread::sleep(std::time::Duration::from_millis(50));
+        kontiki_wait::blocking::eventually("a new containerd listens", || {
             testbed.restart_dead_runtimes();
             pid() != first && std::os::unix::net::UnixStream::connect(&node.cri_socket).is_ok()
         });
-        assert!(is_back, "no new containerd listens");
     });
 }
 
@@ -325,12 +330,8 @@ fn configure_network(node: &NodePlan) {
 async fn run_contract_tests(node: &NodePlan) {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let runtime: Arc<dyn PodRuntime> = Arc::new(CriRuntime::new(&node.cri_socket));
-    for _ in 0..100 {
-        if runtime.readiness().await.unwrap().network {
-            break;
-        }
-        env.sleep(std::time::Duration::from_millis(100)).await;
-    }
+    let has_network = async || runtime.readiness().await.unwrap().network;
+    kontiki_wait::eventually("the network is ready", has_network).await;
     let log_dir = node.dir.join("logs").to_string_lossy().into_owned();
     let image = crate::image::DEMO_IMAGES[0].to_owned();
     let fixture = ContractFixture {
