@@ -2,12 +2,9 @@
 //! its etcd, controller manager and scheduler. All of them stop when the benchmark exits.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
-use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -16,18 +13,25 @@ use kontiki_cluster::host::files::read_file;
 use kontiki_cluster::pki::leaf::CertFiles;
 use kontiki_cluster::pki::local_ca::LocalCa;
 use kontiki_cluster::pki::profile::{MASTERS_GROUP, Subject};
+use kontiki_local::host::ports::free_address;
+use kontiki_local::host::tool;
+use kontiki_local::launch::child::Child;
+use kontiki_local::launch::cluster::{
+    ServerAddresses, StaticCluster, flag, server_flags, server_name,
+};
+use kontiki_local::launch::wait::retry;
 use kontiki_proto::client::ClientTls;
 use serde_json::{Value, json};
-use tokio::process::{Child, Command};
-use tokio::time::{Instant, sleep};
 
 use crate::process::cgroup::MemoryCgroup;
+use crate::process::command::killed_with_parent;
 use crate::process::store_cluster;
 use crate::process::store_cluster::{StoreKind, Target};
 
 /// Set in the environment of the process that was re-executed in its own network namespace.
 const IN_NETNS_ENV: &str = "KONTIKI_BENCH_APART";
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SERVICE_CIDR: &str = "10.96.0.0/16";
 /// The client-side rate limit of upstream's components. It is high enough never to apply.
 const UPSTREAM_QPS: u32 = 10_000;
@@ -85,9 +89,8 @@ pub(super) struct Servers {
 /// A Kontiki server, which can be started again with the same arguments.
 struct Member {
     name: String,
-    api_url: String,
-    etcd_address: SocketAddr,
-    args: Vec<OsString>,
+    addresses: ServerAddresses,
+    args: Vec<String>,
 }
 
 pub(super) async fn is_kontiki(kube: &KubeClient) -> Result<bool> {
@@ -98,9 +101,9 @@ pub(super) async fn is_kontiki(kube: &KubeClient) -> Result<bool> {
 
 /// Re-executes this command in an isolated network namespace, because a kube-apiserver dials
 /// addresses of its cluster on its own.
-async fn enter_network_namespace() -> Result<()> {
+fn enter_network_namespace() -> Result<()> {
     if std::env::var_os(IN_NETNS_ENV).is_none() {
-        let mut command = std::process::Command::new("unshare");
+        let mut command = Command::new("unshare");
         command
             .arg("--net")
             .args((!nix::unistd::geteuid().is_root()).then_some("--map-root-user"));
@@ -112,29 +115,21 @@ async fn enter_network_namespace() -> Result<()> {
         return Err(error)
             .context("cannot run unshare (util-linux) to create the network namespace");
     }
-    let status = Command::new("ip")
-        .args(["link", "set", "lo", "up"])
-        .status()
-        .await
-        .context("cannot run ip (iproute2)")?;
-    ensure!(
-        status.success(),
-        "cannot bring up the loopback interface in the new network namespace"
-    );
+    tool::run_line("ip link set lo up")
+        .context("cannot bring up the loopback interface in the new network namespace")?;
     Ok(())
 }
 
-fn path_flag(name: &str, path: &Path) -> OsString {
-    let mut flag = OsString::from(format!("--{name}="));
-    flag.push(path);
-    flag
+/// A large process takes long to exit, which must not block the load generator.
+async fn kill(child: Child) -> Result<()> {
+    Ok(tokio::task::spawn_blocking(|| drop(child)).await?)
 }
 
 impl Servers {
     /// Creates the directory, certificates and cgroup, without starting any server.
     pub(super) async fn prepare(start: &StartArgs) -> Result<Self> {
         if start.kube_apiserver.is_some() {
-            enter_network_namespace().await?;
+            enter_network_namespace()?;
         }
         let dir = tempfile::Builder::new()
             .prefix("bench-kube-")
@@ -187,47 +182,26 @@ impl Servers {
         count: usize,
         default_flags: &[String],
     ) -> Result<KubeClient> {
-        let ports = store_cluster::free_ports(3 * count)?;
-        let (ports, _) = ports.as_chunks::<3>();
-        let url = |port: u16| format!("https://127.0.0.1:{port}");
-        let name = |index: usize| format!("kontiki-{index}");
-        let peers: Vec<String> = (0..count)
-            .map(|index| format!("{}={}", name(index), url(ports[index][2])))
-            .collect();
-        let api_urls: Vec<String> = ports.iter().map(|[api, ..]| url(*api)).collect();
-        for (index, [api, client, peer]) in ports.iter().enumerate() {
-            let name = name(index);
-            let flags = [
-                "server".to_owned(),
-                format!("--name={name}"),
-                format!("--data-dir={name}"),
-                format!("--initial-cluster={}", peers.join(",")),
-                format!("--api-servers={}", api_urls.join(",")),
-                format!("--listen-api=127.0.0.1:{api}"),
-                format!("--listen-client=127.0.0.1:{client}"),
-                format!("--listen-peer=127.0.0.1:{peer}"),
-            ];
-            let mut args: Vec<OsString> = flags.map(OsString::from).into();
-            args.extend([
-                path_flag("ca", &self.ca),
-                path_flag("cert", &self.files.cert),
-                path_flag("key", &self.files.key),
-            ]);
+        let addresses = (0..count).map(|_| ServerAddresses::free());
+        let cluster = StaticCluster::open(self.dir.path(), addresses.collect::<Result<_, _>>()?)?;
+        for (index, &addresses) in cluster.servers.iter().enumerate() {
+            let name = server_name(index);
+            let mut args = cluster.server_command(index, &name)?;
+            args.extend(server_flags(&name, Path::new(&name), addresses));
             let defaults = default_flags.iter().filter(|flag| !start.sets(flag));
-            args.extend(defaults.chain(&start.flags).map(OsString::from));
+            args.extend(defaults.chain(&start.flags).cloned());
             self.members.push(Member {
                 name,
-                api_url: url(*api),
-                etcd_address: (Ipv4Addr::LOCALHOST, *client).into(),
+                addresses,
                 args,
             });
         }
         self.start_stopped_members().await?;
-        for member in 0..count {
-            let Member { name, api_url, .. } = &self.members[member];
-            self.wait_ready(&name.clone(), api_url.clone()).await?;
+        let urls = Vec::from_iter(cluster.servers.iter().map(ServerAddresses::api_url));
+        for (index, url) in urls.iter().enumerate() {
+            self.wait_ready(&server_name(index), url.clone()).await?;
         }
-        self.client(api_urls)
+        self.client(urls)
     }
 
     /// Starts the Kontiki servers that are not running, and does not wait until they are ready.
@@ -235,8 +209,7 @@ impl Servers {
         let binary = std::env::current_exe()?;
         for member in &self.members {
             if !self.children.contains_key(&member.name) {
-                let mut command =
-                    store_cluster::command_killed_with_parent(&binary, self.cgroup.as_ref()).await;
+                let mut command = killed_with_parent(&binary, self.cgroup.as_ref());
                 command.args(&member.args).current_dir(self.dir.path());
                 let child = self.spawn(&member.name, command)?;
                 self.children.insert(member.name.clone(), child);
@@ -248,13 +221,13 @@ impl Servers {
     /// Kills the Kontiki server that is the Raft leader, with SIGKILL.
     pub(super) async fn kill_leader(&mut self) -> Result<()> {
         for member in &self.members {
-            let status = store_cluster::member_status(member.etcd_address).await?;
+            let status = store_cluster::member_status(member.addresses.client).await?;
             if status
                 .header
                 .is_some_and(|header| header.member_id == status.leader)
-                && let Some(mut child) = self.children.remove(&member.name)
+                && let Some(child) = self.children.remove(&member.name)
             {
-                return Ok(child.kill().await?);
+                return kill(child).await;
             }
         }
         bail!("no server reports itself as the leader")
@@ -263,12 +236,12 @@ impl Servers {
     /// Kills all started processes except etcd, with SIGKILL.
     pub(super) async fn kill_all(&mut self) -> Result<()> {
         for (name, mut child) in std::mem::take(&mut self.children) {
-            match child.try_wait()? {
+            match child.exit_status()? {
                 Some(status) => eprintln!(
                     "{name} exited unexpectedly ({status}):\n{}",
-                    self.log_tail(&name)
+                    child.log_tail()
                 ),
-                None => child.kill().await?,
+                None => kill(child).await?,
             }
         }
         Ok(())
@@ -277,19 +250,15 @@ impl Servers {
     /// Returns the IDs of all running processes.
     pub(super) fn pids(&self) -> BTreeSet<u32> {
         let etcd = self.etcd.iter().flat_map(Target::pids);
-        self.children
-            .values()
-            .filter_map(Child::id)
-            .chain(etcd)
-            .collect()
+        self.children.values().map(Child::pid).chain(etcd).collect()
     }
 
     /// Starts etcd and a kube-apiserver, and returns its URL.
     async fn start_kube_apiserver(&mut self, start: &StartArgs, binary: &Path) -> Result<String> {
         let etcd_binary = store_cluster::find_etcd(start.etcd.as_deref())?;
         let etcd = Target::start(StoreKind::Etcd, etcd_binary, 1, self.dir.path()).await?;
-        let port = store_cluster::free_ports(1)?[0];
-        let mut command = store_cluster::command_killed_with_parent(binary, None).await;
+        let port = free_address()?.port();
+        let mut command = killed_with_parent(binary, None);
         command.args([
             format!("--etcd-servers=http://{}", etcd.endpoints[0]),
             format!("--secure-port={port}"),
@@ -303,11 +272,11 @@ impl Servers {
             "--service-account-issuer=https://localhost",
         ]);
         command.args([
-            path_flag("client-ca-file", &self.ca),
-            path_flag("tls-cert-file", &self.files.cert),
-            path_flag("tls-private-key-file", &self.files.key),
-            path_flag("service-account-key-file", &self.files.cert),
-            path_flag("service-account-signing-key-file", &self.files.key),
+            flag("client-ca-file", self.ca.display()),
+            flag("tls-cert-file", self.files.cert.display()),
+            flag("tls-private-key-file", self.files.key.display()),
+            flag("service-account-key-file", self.files.cert.display()),
+            flag("service-account-signing-key-file", self.files.key.display()),
         ]);
         self.etcd = Some(etcd);
         let name = "kube-apiserver";
@@ -329,18 +298,18 @@ impl Servers {
         let url = self.start_kube_apiserver(start, apiserver).await?;
         let kubeconfig = self.write_kubeconfig(&url)?;
         let controller_flags = vec![
-            path_flag("root-ca-file", &self.ca),
+            flag("root-ca-file", self.ca.display()),
             "--allocate-node-cidrs".into(),
-            format!("--cluster-cidr={cluster_cidr}").into(),
+            format!("--cluster-cidr={cluster_cidr}"),
         ];
         for (name, flags) in UPSTREAM_COMPONENTS
             .into_iter()
             .zip([controller_flags, Vec::new()])
         {
             let binary = apiserver.with_file_name(name);
-            let mut command = store_cluster::command_killed_with_parent(&binary, None).await;
+            let mut command = killed_with_parent(&binary, None);
             command
-                .arg(path_flag("kubeconfig", &kubeconfig))
+                .arg(flag("kubeconfig", kubeconfig.display()))
                 .args(["--leader-elect=false", "--secure-port=0"])
                 .arg(format!("--kube-api-qps={UPSTREAM_QPS}"))
                 .arg(format!("--kube-api-burst={UPSTREAM_QPS}"))
@@ -374,49 +343,25 @@ impl Servers {
         KubeClient::for_servers(urls, &tls)
     }
 
-    fn log_path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(format!("{name}.log"))
-    }
-
-    fn log_tail(&self, name: &str) -> String {
-        let log = std::fs::read_to_string(self.log_path(name)).unwrap_or_default();
-        let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(6)..].join("\n")
-    }
-
     fn spawn(&self, name: &str, mut command: Command) -> Result<Child> {
         eprintln!("starting {name}");
-        let log = File::create(self.log_path(name)).context("cannot create a log file")?;
-        command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .kill_on_drop(true)
-            .process_group(0)
-            .spawn()
-            .with_context(|| format!("cannot start {name}"))
+        Child::spawn(&mut command, self.dir.path().join(format!("{name}.log")))
     }
 
     async fn wait_ready(&mut self, name: &str, url: String) -> Result<()> {
         let kube = self.client(vec![url])?;
-        let started_at = Instant::now();
-        while !kube
-            .request(Method::GET, "/readyz", "*/*", &Value::Null)
-            .await
-            .is_ok_and(|response| response.status().is_success())
-        {
-            let child = self
-                .children
-                .get_mut(name)
-                .context("the server was not started")?;
-            ensure!(
-                child.try_wait()?.is_none() && started_at.elapsed() < READY_TIMEOUT,
-                "{name} did not become ready. The last lines of its log:\n{}",
-                self.log_tail(name)
-            );
-            sleep(Duration::from_millis(200)).await;
-        }
-        Ok(())
+        let ready = retry(READY_TIMEOUT, POLL_INTERVAL, |_| async {
+            let response = kube.request(Method::GET, "/readyz", "*/*", &Value::Null);
+            let status = response.await?.status();
+            ensure!(status.is_success(), "/readyz returns {status}");
+            Ok(())
+        });
+        let child = self
+            .children
+            .get_mut(name)
+            .context("the server was not started")?;
+        let ready = child.wait_until(Box::pin(ready)).await;
+        ready.with_context(|| format!("{name} did not become ready"))
     }
 
     /// Stops the servers, so that their directory and cgroup can be removed.

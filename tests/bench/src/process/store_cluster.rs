@@ -2,24 +2,26 @@
 //! starts itself. Started members are stopped when the benchmark exits, for whatever reason.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
+use futures::future::try_join_all;
+use kontiki_local::launch::store::LocalStore;
+pub(crate) use kontiki_local::launch::store::StoreKind;
+use kontiki_local::launch::wait::retry;
 use kontiki_proto::etcd::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
-use tokio::process::{Child, Command};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 use super::cgroup::MemoryCgroup;
+use super::command::killed_with_parent;
 use super::procfs;
 
-/// How long a cluster may take to start serving.
+/// How long a member may take to start serving.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a member may take to exit after SIGTERM before it is killed.
@@ -27,15 +29,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The implementation of a store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StoreKind {
-    /// `kontiki store`.
-    Kontiki,
-    /// A real etcd.
-    Etcd,
-}
 
 /// A store under test: an external one, or one that the benchmark started.
 pub(crate) struct Target {
@@ -47,12 +40,8 @@ pub(crate) struct Target {
 }
 
 struct LocalCluster {
-    kind: StoreKind,
+    store: LocalStore,
     binary: PathBuf,
-    dir: tempfile::TempDir,
-    client_ports: Vec<u16>,
-    peer_ports: Vec<u16>,
-    members: Vec<Child>,
     options: MemberOptions,
 }
 
@@ -62,12 +51,6 @@ pub(crate) struct MemberOptions {
     pub(crate) extra_args: Vec<String>,
     /// Limits the members' memory, including their page cache.
     pub(crate) cgroup: Option<MemoryCgroup>,
-}
-
-pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>> {
-    (0..count)
-        .map(|_| Ok(kontiki_local::host::ports::free_address()?.port()))
-        .collect()
 }
 
 /// Returns the path of the etcd binary: `explicit_path`, or else the first match in `PATH`.
@@ -130,19 +113,11 @@ impl Target {
             .tempdir_in(parent_dir);
         let dir =
             dir.with_context(|| format!("cannot create a directory in {}", parent_dir.display()))?;
-        let mut ports = free_ports(2 * usize::from(members))?;
-        let peer_ports = ports.split_off(usize::from(members));
-        let endpoints = ports
-            .iter()
-            .map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, *port)))
-            .collect();
+        let store = LocalStore::plan(kind, members.into(), dir)?;
+        let endpoints = store.members.iter().map(|member| member.client).collect();
         let cluster = LocalCluster {
-            kind,
+            store,
             binary,
-            dir,
-            client_ports: ports,
-            peer_ports,
-            members: Vec::new(),
             options,
         };
         Ok(Self {
@@ -159,35 +134,14 @@ impl Target {
             .as_mut()
             .context("cannot start the members of an external store")?;
         let start = Instant::now();
-        cluster.spawn().await?;
-        self.wait_ready().await?;
+        cluster.start().await?;
         Ok(start.elapsed())
     }
 
     /// Returns a member's data directory and peer URL, or `None` for an external store.
     pub(crate) fn member_dir_and_peer_url(&self, member: usize) -> Option<(PathBuf, String)> {
-        let cluster = self.cluster.as_ref()?;
-        Some((
-            cluster.member_dir(member),
-            format!("http://127.0.0.1:{}", cluster.peer_ports[member]),
-        ))
-    }
-
-    /// Waits until every member answers a linearizable read.
-    async fn wait_ready(&self) -> Result<()> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        for endpoint in &self.endpoints {
-            while let Err(error) = linearizable_read(*endpoint).await {
-                if Instant::now() > deadline {
-                    bail!(
-                        "{} at {endpoint} did not become ready: {error:#}",
-                        self.name
-                    );
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        }
-        Ok(())
+        let member = &self.cluster.as_ref()?.store.members[member];
+        Some((member.data_dir.clone(), member.peer_url()))
     }
 
     /// Stops all members and starts them again on their data. Returns the time from the start until
@@ -198,10 +152,7 @@ impl Target {
             .as_mut()
             .context("cannot restart the members of an external store")?;
         cluster.stop().await?;
-        let start = Instant::now();
-        cluster.spawn().await?;
-        self.wait_ready().await?;
-        Ok(start.elapsed())
+        self.start_members().await
     }
 
     /// Stops the members and removes their data.
@@ -225,7 +176,7 @@ impl Target {
     pub(crate) fn data_dir(&self) -> PathBuf {
         self.cluster
             .as_ref()
-            .map_or_else(std::env::temp_dir, |cluster| cluster.dir.path().to_owned())
+            .map_or_else(std::env::temp_dir, |cluster| cluster.store.dir().to_owned())
     }
 
     /// Returns the leader's endpoint and version.
@@ -313,112 +264,46 @@ pub(crate) async fn explain_rejection(endpoint: SocketAddr) -> String {
 }
 
 impl LocalCluster {
-    async fn spawn(&mut self) -> Result<()> {
-        for member in 0..self.client_ports.len() {
-            let log = File::create(self.dir.path().join(format!("m{member}.log")))
-                .context("cannot create a member's log file")?;
-            let mut command =
-                command_killed_with_parent(&self.binary, self.options.cgroup.as_ref()).await;
-            command.args(self.member_args(member));
-            command
-                .stdin(Stdio::null())
-                .stdout(log.try_clone()?)
-                .stderr(log)
-                .kill_on_drop(true)
-                .process_group(0);
-            self.members.push(
-                command
-                    .spawn()
-                    .with_context(|| format!("cannot start {}", self.binary.display()))?,
-            );
+    /// Starts all members, and waits until each answers a linearizable read.
+    async fn start(&mut self) -> Result<()> {
+        // The default quota of 2 GiB would abort a long run. It does not affect speed.
+        let quota = match self.store.kind {
+            StoreKind::Kontiki => "--quota-backend-bytes=-1",
+            StoreKind::Etcd => "--quota-backend-bytes=8589934592",
+        };
+        let flags = [&[quota.to_owned()], &self.options.extra_args[..]].concat();
+        for index in 0..self.store.members.len() {
+            let binary = killed_with_parent(&self.binary, self.options.cgroup.as_ref());
+            self.store.start(index, binary, &flags)?;
+        }
+        for member in &mut self.store.members {
+            let endpoint = member.client;
+            let serving = retry(READY_TIMEOUT, POLL_INTERVAL, |_| {
+                linearizable_read(endpoint)
+            });
+            if let Some(process) = &mut member.process {
+                process
+                    .wait_until(Box::pin(serving))
+                    .await
+                    .with_context(|| {
+                        format!(
+                            "{} at {endpoint} did not become ready",
+                            self.binary.display()
+                        )
+                    })?;
+            }
         }
         Ok(())
-    }
-
-    fn member_args(&self, member: usize) -> Vec<String> {
-        let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let initial_cluster: Vec<String> = self
-            .peer_ports
-            .iter()
-            .enumerate()
-            .map(|(n, port)| format!("m{n}={}", url(*port)))
-            .collect();
-        let client_port = self.client_ports[member];
-        let peer_port = self.peer_ports[member];
-        let data_dir = self.member_dir(member).to_string_lossy().into_owned();
-        let mut args = match self.kind {
-            StoreKind::Kontiki => vec![
-                "store".into(),
-                format!("--listen-client=127.0.0.1:{client_port}"),
-                format!("--listen-peer=127.0.0.1:{peer_port}"),
-                "--quota-backend-bytes=-1".into(),
-            ],
-            StoreKind::Etcd => vec![
-                format!("--listen-client-urls={}", url(client_port)),
-                format!("--advertise-client-urls={}", url(client_port)),
-                format!("--listen-peer-urls={}", url(peer_port)),
-                format!("--initial-advertise-peer-urls={}", url(peer_port)),
-                // The default quota of 2 GiB would abort a long run. It does not affect speed.
-                "--quota-backend-bytes=8589934592".into(),
-            ],
-        };
-        args.extend([
-            format!("--name=m{member}"),
-            format!("--data-dir={data_dir}"),
-            format!("--initial-cluster={}", initial_cluster.join(",")),
-        ]);
-        args.extend(self.options.extra_args.iter().cloned());
-        args
-    }
-
-    fn member_dir(&self, member: usize) -> PathBuf {
-        self.dir.path().join(format!("m{member}"))
     }
 
     async fn stop(&mut self) -> Result<()> {
-        for member in &self.members {
-            let pid = member.id().and_then(|pid| i32::try_from(pid).ok());
-            if let Some(pid) = pid {
-                let _ = nix::sys::signal::kill(
-                    nix::unistd::Pid::from_raw(pid),
-                    nix::sys::signal::Signal::SIGTERM,
-                );
-            }
+        let mut stopping = Vec::new();
+        for member in &mut self.store.members {
+            stopping.extend(member.process.take().map(|p| p.stop(SHUTDOWN_TIMEOUT)));
         }
-        for mut member in self.members.drain(..) {
-            if timeout(SHUTDOWN_TIMEOUT, member.wait()).await.is_err() {
-                member.kill().await.context("cannot kill a member")?;
-            }
-        }
+        try_join_all(stopping)
+            .await
+            .context("cannot stop a member")?;
         Ok(())
-    }
-}
-
-/// Returns a command that the kernel kills when this process exits for any reason. Without
-/// `setpriv`, the command is killed only on an orderly exit.
-pub(crate) async fn command_killed_with_parent(
-    binary: &Path,
-    cgroup: Option<&MemoryCgroup>,
-) -> Command {
-    let probe = Command::new("setpriv")
-        .args(["--pdeathsig=KILL", "true"])
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status()
-        .await;
-    if probe.is_ok_and(|status| status.success()) {
-        let mut command = Command::new("setpriv");
-        command.arg("--pdeathsig=KILL");
-        if let Some(cgroup) = cgroup {
-            command.args(cgroup.command_prefix());
-        }
-        command.arg(binary);
-        command
-    } else if let Some([first, rest @ ..]) = cgroup.map(MemoryCgroup::command_prefix).as_deref() {
-        let mut command = Command::new(first);
-        command.args(rest).arg(binary);
-        command
-    } else {
-        Command::new(binary)
     }
 }
