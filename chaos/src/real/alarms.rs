@@ -48,7 +48,8 @@ pub(super) fn record_alarms(injector: &Injector, run: &RunContext) {
     for server in &injector.cluster.servers {
         let log = std::fs::read_to_string(&server.host.log).unwrap_or_default();
         for exit in server.process.unexpected_exits() {
-            let at = u64::try_from(exit.at.since(run.started_at).as_nanos()).unwrap_or(0);
+            let now = run.env.now_mono().since(run.started_at);
+            let at = u64::try_from(now.saturating_sub(exit.at.elapsed()).as_nanos()).unwrap_or(0);
             if !is_expected(&exit.name, at) {
                 alarm(format!(
                     "{} exited unexpectedly at {:.1} s: {}{}",

@@ -3,12 +3,12 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kontiki_base::env::Env;
 use kontiki_local::host::tool;
+use kontiki_local::launch::child::log_tail;
+use kontiki_local::launch::supervisor::{Process, ProcessSpec};
 use tokio::process::Command;
 
 use crate::HarnessConfig;
@@ -17,14 +17,16 @@ use crate::real::net::Net;
 use crate::real::system::native;
 use crate::real::system::native::ClockPage;
 use crate::real::system::run_scope::{RUN_ID_ENV_VAR, RunScope};
-use crate::real::system::supervisor::{Process, ProcessSpec, RESTART_DELAY};
+
+/// The usual delay before a process that exited unexpectedly is restarted.
+const RESTART_DELAY: Duration = Duration::from_millis(300);
 
 /// The `RestartSec` of the units that `install` writes.
 pub(super) const SYSTEMD_RESTART_DELAY: Duration = Duration::from_secs(2);
 
 /// The settings shared by all hosts of a run.
 pub(crate) struct HostFactory<'a> {
-    scene: &'a RunScope,
+    scope: &'a RunScope,
     net: Option<&'a Net>,
     binary: String,
     earlier_binary: Option<String>,
@@ -41,7 +43,6 @@ pub(crate) struct Host {
     pub(crate) log: PathBuf,
     /// The installation prefix, which contains the host's `etc` directory.
     pub(crate) root: PathBuf,
-    run_id: String,
     /// The command prefix that enters the host's network namespace.
     command_prefix: Vec<String>,
     /// The binary, after any commands that wrap it.
@@ -73,7 +74,7 @@ impl<'a> HostFactory<'a> {
             .map_or_else(std::env::current_exe, Ok)
             .context("cannot find the path of the current binary")?;
         Ok(Self {
-            scene: scope,
+            scope,
             net,
             binary: absolute_path(&binary)?,
             earlier_binary: config
@@ -100,7 +101,7 @@ impl<'a> HostFactory<'a> {
     /// # Errors
     /// Fails if the shim cannot be compiled or a binary is statically linked.
     pub(crate) fn enable_clock_shim(&mut self) -> Result<()> {
-        let shim = native::build_clock_shim(&self.scene.dir)?;
+        let shim = native::build_clock_shim(&self.scope.dir)?;
         for binary in self.binaries() {
             // With this variable, the dynamic loader lists the libraries instead of running the
             // binary. A static binary just runs.
@@ -117,7 +118,7 @@ impl<'a> HostFactory<'a> {
 
     /// Creates the host `name` in the network namespace with the short name `netns`.
     pub(crate) fn create_host(&self, name: String, netns: &str) -> Result<Host> {
-        let dir = &self.scene.dir;
+        let dir = &self.scope.dir;
         let clock = self
             .clock_shim
             .as_ref()
@@ -126,7 +127,6 @@ impl<'a> HostFactory<'a> {
         Ok(Host {
             log: dir.join("log").join(format!("{name}.log")),
             root: dir.join("root").join(&name),
-            run_id: self.scene.id.clone(),
             command_prefix: self
                 .net
                 .iter()
@@ -141,6 +141,7 @@ impl<'a> HostFactory<'a> {
                 .iter()
                 .zip(&self.clock_shim)
                 .flat_map(|(page, shim)| page.env_vars(shim))
+                .chain([(RUN_ID_ENV_VAR.into(), self.scope.id.clone())])
                 .collect(),
             service_env_vars: Vec::new(),
             restart_delay: RESTART_DELAY,
@@ -171,7 +172,6 @@ impl Host {
             clock: None,
             log: scope.dir.join("log").join(format!("{name}.log")),
             root: self.root.clone(),
-            run_id: self.run_id.clone(),
             command_prefix,
             command: self.command.clone(),
             alternate_binary: self.alternate_binary.clone(),
@@ -188,16 +188,15 @@ impl Host {
     }
 
     /// Starts the binary with these arguments and restarts it when it exits, like an init system.
-    pub(crate) fn start(&self, arguments: Vec<String>, env: Arc<dyn Env>) -> Process {
-        let spec = ProcessSpec {
+    pub(crate) fn start(&self, arguments: Vec<String>) -> Process {
+        Process::start(ProcessSpec {
             name: self.name.clone(),
             command: self.command_line(&arguments),
             alternate_binary: self.alternate_binary.clone(),
             env_vars: [&self.env_vars[..], &self.service_env_vars].concat(),
             log: self.log.clone(),
-            restart_delay: self.restart_delay,
-        };
-        Process::start(spec, &self.run_id, env)
+            restart_delay: Some(self.restart_delay),
+        })
     }
 
     /// Runs the binary with these arguments to completion and returns its standard output.
@@ -207,10 +206,7 @@ impl Host {
     pub(crate) async fn run(&self, arguments: &[String]) -> Result<String> {
         let line = self.command_line(arguments);
         let mut command = Command::new(&line[0]);
-        command
-            .args(&line[1..])
-            .envs(self.env_vars.iter().cloned())
-            .env(RUN_ID_ENV_VAR, &self.run_id);
+        command.args(&line[1..]).envs(self.env_vars.iter().cloned());
         let output = command
             .stdin(Stdio::null())
             .kill_on_drop(true)
@@ -228,10 +224,8 @@ impl Host {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Returns the last 15 lines of the host's log.
+    /// Returns the last lines of the host's log.
     pub(crate) fn log_tail(&self) -> String {
-        let text = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(15)..].join("\n")
+        log_tail(&self.log)
     }
 }

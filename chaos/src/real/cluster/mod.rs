@@ -21,14 +21,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use credentials::{ClientCredentials, Listener};
 use host::{Host, HostFactory};
 use kontiki_base::env::Env;
 use kontiki_local::host::tool;
+use kontiki_local::launch::cluster::{
+    AGENT_PORT, ServerAddresses, StaticCluster, agent_flags, flag, issue_admin, server_flags,
+};
+use kontiki_local::launch::supervisor::Process;
 use kontiki_local::nodes::StandaloneNode;
 use kontiki_node::runtime::hollow::JOURNAL_FILE;
-use nix::sys::signal::Signal;
 use node_journal::ClockAnchor;
 use real_node::RealNode;
 use recovery::{LOST_NETNS, LostServer};
@@ -38,7 +41,6 @@ use super::dependencies::Dependencies;
 use super::disk::Disk;
 use super::net::{self, Net, packet_delay};
 use super::system::run_scope::RunScope;
-use super::system::supervisor::{Process, flag};
 use super::system::watchdog::Watchdog;
 use crate::HarnessConfig;
 use crate::history::NodeRecord;
@@ -46,12 +48,6 @@ use crate::load::dial::{ClusterWallClock, ServerPort};
 use crate::load::rest::ServerClient;
 use crate::plan::fault::{Dependency, Fault, Unsynced};
 use crate::plan::{self, Plan, Topology};
-
-/// The ports that are used when each server and node has its own network namespace.
-const CLIENT_PORT: u16 = 2379;
-const PEER_PORT: u16 = 2380;
-const API_PORT: u16 = 6443;
-pub(crate) const AGENT_PORT: u16 = 10_250;
 
 /// Maximum time for a process to exit after SIGKILL.
 pub(crate) const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -155,31 +151,9 @@ pub(crate) struct LocalCluster {
     topology: Topology,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ServerAddresses {
-    client: SocketAddr,
-    peer: SocketAddr,
-    pub(crate) api: SocketAddr,
-}
-
-impl ServerAddresses {
-    pub(crate) fn in_netns(netns: &str) -> Self {
-        let with_port = |port| SocketAddr::from((net::address(netns), port));
-        Self {
-            client: with_port(CLIENT_PORT),
-            peer: with_port(PEER_PORT),
-            api: with_port(API_PORT),
-        }
-    }
-
-    /// Returns the flags that make a server listen on these addresses.
-    pub(crate) fn flags(self) -> [String; 3] {
-        [
-            flag("listen-client", self.client),
-            flag("listen-peer", self.peer),
-            flag("listen-api", self.api),
-        ]
-    }
+/// Returns the addresses of the server in the network namespace with this short name.
+pub(crate) fn server_addresses(netns: &str) -> ServerAddresses {
+    ServerAddresses::well_known(net::address(netns).into())
 }
 
 /// Returns the kind of disk that a plan's faults need.
@@ -378,13 +352,11 @@ impl LocalCluster {
                     return Err(e).context("cannot create the kind of disk that the plan requires");
                 }
             };
-            let server = cluster
-                .start_server(netns, host, disk, plan, config)
-                .await?;
+            let server = cluster.start_server(netns, host, disk, plan).await?;
             cluster.servers.push(server);
         }
         for (netns, host) in nodes {
-            let node = cluster.start_node(netns, host, plan, config).await?;
+            let node = cluster.start_node(netns, host, plan).await?;
             cluster.nodes.push(node);
         }
         if cluster.was_recovered() {
@@ -396,14 +368,8 @@ impl LocalCluster {
                 .credentials
                 .copy_from(&cluster.servers[0].pki_dir())?;
         } else {
-            (config.issue_cert)(
-                &cluster.credentials.dir,
-                "admin",
-                "kontiki-admin",
-                "system:masters",
-                &[],
-            )
-            .context("cannot issue the admin certificate")?;
+            issue_admin(&cluster.without_install()?.ca)
+                .context("cannot issue the admin certificate")?;
         }
         Ok(cluster)
     }
@@ -415,16 +381,11 @@ impl LocalCluster {
         mut host: Host,
         disk: Disk,
         plan: &Plan,
-        config: &HarnessConfig,
     ) -> Result<Server> {
         let index = self.servers.len();
         let name = host.name.clone();
         let ServerAddresses { client, peer, api } = self.addresses[index];
-        let mut flags = vec![
-            flag("name", &name),
-            flag("data-dir", disk.path().join("data").display()),
-        ];
-        flags.extend(self.addresses[index].flags());
+        let mut flags = server_flags(&name, &disk.path().join("data"), self.addresses[index]);
         flags.extend(
             (plan.has_real_containers() || plan.workload.tenants)
                 .then(|| "--enable-experiments".to_owned()),
@@ -443,46 +404,15 @@ impl LocalCluster {
             flags.push(flag("advertise-address", api.ip()));
             self.install(&host, "server", &flags).await?
         } else {
-            let names = [
-                "localhost",
-                "127.0.0.1",
-                "kubernetes",
-                "kubernetes.default",
-                "kubernetes.default.svc",
-                "10.96.0.1",
-            ];
-            let names: Vec<String> = names
-                .map(str::to_owned)
-                .into_iter()
-                .chain([name.clone(), api.ip().to_string()])
-                .collect();
-            let mut urls = self.api_urls();
-            // List the server's own API URL first, so that it is tried first.
-            urls.rotate_left(index);
-            let members: Vec<_> = self
-                .addresses
-                .iter()
-                .enumerate()
-                .map(|(i, p)| format!("server-{}=https://{}", i + 1, p.peer))
-                .collect();
-            let cluster_flags = vec![
-                "server".to_owned(),
+            let cluster = self.without_install()?;
+            let advertised = vec![
                 flag("advertise-client-url", format!("http://{client}")),
-                flag("initial-cluster", members.join(",")),
-                flag("api-servers", urls.join(",")),
-                flag(
-                    "api-endpoints",
-                    self.addresses
-                        .iter()
-                        .map(|p| p.api.to_string())
-                        .collect::<Vec<_>>()
-                        .join(","),
-                ),
+                cluster.endpoints_flag(),
             ];
             [
-                cluster_flags,
+                cluster.server_command(index, &name)?,
+                advertised,
                 flags.clone(),
-                self.issue_certificate(config, &name, ("kontiki", "system:masters"), &names)?,
             ]
             .concat()
         };
@@ -492,30 +422,20 @@ impl LocalCluster {
             client,
             peer,
             api,
-            process: host.start(arguments, self.env.clone()),
+            process: host.start(arguments),
             disk,
             host,
             flags,
         })
     }
 
-    async fn start_node(
-        &self,
-        netns: String,
-        mut host: Host,
-        plan: &Plan,
-        config: &HarnessConfig,
-    ) -> Result<Node> {
+    async fn start_node(&self, netns: String, mut host: Host, plan: &Plan) -> Result<Node> {
         let name = host.name.clone();
         let listen = match &self.net {
             Some(_) => SocketAddr::from((net::address(&netns), AGENT_PORT)),
             None => free_address()?,
         };
-        let mut flags = vec![
-            flag("name", &name),
-            flag("data-dir", self.scope.dir.join(&name).display()),
-        ];
-        flags.extend([flag("listen", listen), flag("node-ip", listen.ip())]);
+        let mut flags = agent_flags(&name, &self.scope.dir.join(&name), listen, &[listen.ip()]);
         let mut real = None;
         if plan.has_real_containers() {
             let number = self.nodes.len() + 1;
@@ -528,26 +448,13 @@ impl LocalCluster {
             flags.extend(real.is_none().then(|| "--simulate-pods".into()));
             self.install(&host, "agent", &flags).await?
         } else {
-            let files = self.issue_certificate(
-                config,
-                &name,
-                ("system:node", "system:nodes"),
-                &[name.clone(), listen.ip().to_string()],
-            )?;
-            [
-                vec![
-                    "agent".to_owned(),
-                    flag("servers", self.api_urls().join(",")),
-                ],
-                flags,
-                files,
-            ]
-            .concat()
+            let cluster = self.without_install()?;
+            [cluster.agent_command(&name, listen.ip(), &name)?, flags].concat()
         };
         Ok(Node {
             netns,
             name,
-            process: host.start(arguments, self.env.clone()),
+            process: host.start(arguments),
             host,
             real,
         })
@@ -574,35 +481,15 @@ impl LocalCluster {
             .with_context(|| format!("cannot install {}{}", host.name, logs()))
     }
 
-    /// Issues a certificate for the user `KIND:NAME` and returns the flags that refer to it.
-    fn issue_certificate(
-        &self,
-        config: &HarnessConfig,
-        name: &str,
-        (kind, group): (&str, &str),
-        names: &[String],
-    ) -> Result<Vec<String>> {
-        let (cert, key) = (config.issue_cert)(
-            &self.credentials.dir,
-            name,
-            &format!("{kind}:{name}"),
-            group,
-            names,
-        )?;
-        Ok(vec![
-            flag(
-                "ca",
-                self.credentials.for_listener(Listener::API).ca.display(),
-            ),
-            flag("cert", cert.display()),
-            flag("key", key.display()),
-        ])
+    /// Returns the source of the certificates and command lines of a cluster that is not installed.
+    fn without_install(&self) -> Result<StaticCluster> {
+        StaticCluster::open(&self.credentials.dir, self.addresses.clone())
     }
 
     fn api_urls(&self) -> Vec<String> {
         self.addresses[..self.topology.api_servers()]
             .iter()
-            .map(|p| format!("https://{}", p.api))
+            .map(ServerAddresses::api_url)
             .collect()
     }
 
@@ -730,22 +617,8 @@ impl LocalCluster {
             .map(|n| n.process.clone())
             .chain(self.servers.iter().map(|s| s.process.clone()))
             .collect();
-        for process in &processes {
-            process.disable();
-            let _ = process.signal(Signal::SIGCONT);
-        }
-        let shutdowns = processes.iter().map(|process| async move {
-            if process
-                .terminate(Signal::SIGTERM, SHUTDOWN_TIMEOUT)
-                .await
-                .is_err()
-                && process.state().pid.is_some()
-            {
-                let _ = process.terminate(Signal::SIGKILL, SHUTDOWN_TIMEOUT).await;
-            }
-            process.disable();
-        });
-        futures::future::join_all(shutdowns).await;
+        // Removing the scope reports any process that is left.
+        futures::future::join_all(processes.iter().map(|p| p.stop(SHUTDOWN_TIMEOUT))).await;
         if keep && self.dependencies.has(Dependency::Stderr) {
             // These logs are on file systems that lose their content when they are unmounted.
             for Server { name, host, .. } in self.api_servers() {
@@ -796,22 +669,13 @@ pub(super) fn free_address() -> Result<SocketAddr> {
 }
 
 fn allocate_addresses(topology: &Topology, has_netns: bool) -> Result<Vec<ServerAddresses>> {
-    if has_netns {
-        return Ok((1..=topology.servers)
-            .map(|i| ServerAddresses::in_netns(&format!("s{i}")))
-            .collect());
-    }
-    let addresses: Vec<ServerAddresses> = (0..topology.servers)
-        .map(|_| {
-            Ok(ServerAddresses {
-                client: free_address()?,
-                peer: free_address()?,
-                api: free_address()?,
-            })
-        })
-        .collect::<Result<_>>()?;
-    if addresses.is_empty() {
-        bail!("a cluster needs at least one server");
-    }
-    Ok(addresses)
+    ensure!(topology.servers > 0, "a cluster needs at least one server");
+    let allocate = |number| {
+        if has_netns {
+            Ok(server_addresses(&format!("s{number}")))
+        } else {
+            ServerAddresses::free().context("cannot pick a free port")
+        }
+    };
+    (1..=topology.servers).map(allocate).collect()
 }

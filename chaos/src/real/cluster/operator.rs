@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
+use kontiki_local::launch::cluster::flag;
+use kontiki_local::launch::wait;
 
 use super::host::Host;
-use crate::real::system::supervisor::flag;
 
 /// How long a command is retried, because concurrent faults may make it fail.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -17,23 +18,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// # Errors
 /// Returns the last error after [`RETRY_TIMEOUT`].
 pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(
-    mut attempt: impl FnMut(usize) -> F,
+    attempt: impl FnMut(usize) -> F,
 ) -> Result<T> {
-    let mut last_error = anyhow!("no attempt completed");
-    let attempts = async {
-        let mut attempt_number = 0;
-        loop {
-            match attempt(attempt_number).await {
-                Ok(value) => return value,
-                Err(error) => last_error = error,
-            }
-            attempt_number += 1;
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    };
-    let outcome = tokio::time::timeout(RETRY_TIMEOUT, attempts).await;
-    outcome
-        .map_err(|_| last_error.context(format!("timed out after {} s", RETRY_TIMEOUT.as_secs())))
+    wait::retry(RETRY_TIMEOUT, RETRY_DELAY, attempt).await
 }
 
 fn split_args(line: &str) -> impl Iterator<Item = String> {

@@ -7,17 +7,18 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use kontiki_local::launch::cluster::{flag, server_flags};
+use kontiki_local::launch::supervisor::Process;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use super::credentials::{ClientCredentials, Listener};
 use super::host::{Host, SYSTEMD_RESTART_DELAY};
 use super::operator::{self, retry, run_as_admin};
-use super::{EXIT_TIMEOUT, LocalCluster, ServerAddresses};
+use super::{EXIT_TIMEOUT, LocalCluster, server_addresses};
 use crate::check::kube::array_at;
 use crate::load::dial::ServerPort;
 use crate::load::rest::ServerClient;
-use crate::real::system::supervisor::{Process, flag};
 
 /// The network namespaces of the lost servers.
 pub(super) const LOST_NETNS: [&str; 2] = ["l1", "l2"];
@@ -44,13 +45,9 @@ impl LocalCluster {
         mut host: Host,
     ) -> Result<LostServer> {
         let data_dir = self.scope.dir.join(&host.name);
-        let addresses = ServerAddresses::in_netns(netns);
-        let mut flags = vec![
-            flag("name", &host.name),
-            flag("data-dir", data_dir.display()),
-            flag("advertise-address", addresses.api.ip()),
-        ];
-        flags.extend(addresses.flags());
+        let addresses = server_addresses(netns);
+        let mut flags = server_flags(&host.name, &data_dir, addresses);
+        flags.push(flag("advertise-address", addresses.api.ip()));
         flags.extend(self.dependencies.server_flags(0));
         host.use_dependencies(&self.dependencies, &data_dir);
         host.restart_delay = SYSTEMD_RESTART_DELAY;
@@ -58,7 +55,7 @@ impl LocalCluster {
         let pki_dir = data_dir.join("pki");
         Ok(LostServer {
             netns,
-            process: host.start(arguments, self.env.clone()),
+            process: host.start(arguments),
             host,
             client: self.client_with_credentials(addresses.api, pki_dir.clone())?,
             pki_dir,

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use kontiki_local::launch::cluster::flag;
 use serde_json::{Value, json};
 
 use super::bucket::BUCKET_NAME;
@@ -9,7 +10,6 @@ use super::{Dependencies, resolver};
 use crate::kubeconfig;
 use crate::plan::Plan;
 use crate::plan::fault::{Dependency, Setting};
-use crate::real::system::supervisor::flag;
 
 const CA_FILE: &str = "ca.crt";
 const AUDIT_POLICY_FILE: &str = "audit-policy.json";

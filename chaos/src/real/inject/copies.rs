@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kontiki_local::host::tool;
+use kontiki_local::launch::cluster::{AGENT_PORT, flag};
+use kontiki_local::launch::supervisor::{Process, ProcessError};
 use kontiki_node::runtime::hollow::JOURNAL_FILE;
 use nix::sys::signal::Signal;
 use tokio::sync::MutexGuard;
@@ -16,9 +18,8 @@ use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::history::{NodeActivity, Record};
 use crate::real::cluster::host::Host;
 use crate::real::cluster::node_journal::{self, ClockAnchor};
-use crate::real::cluster::{AGENT_PORT, EXIT_TIMEOUT, ServerAddresses, operator};
+use crate::real::cluster::{EXIT_TIMEOUT, operator, server_addresses};
 use crate::real::net::{self, COPY_CONNECTIONS_COUNTER, COPY_NETNS};
-use crate::real::system::supervisor::{Process, ProcessError, flag};
 
 impl Injector {
     pub(super) async fn copy_server(
@@ -31,7 +32,7 @@ impl Injector {
         let _reserved = self.reserve_extra_machines()?;
         let data_dir = server.disk.path().join("data");
         let copy = self.snapshot(&server.process, &data_dir, id).await?;
-        let addresses = ServerAddresses::in_netns(COPY_NETNS);
+        let addresses = server_addresses(COPY_NETNS);
         let mut arguments = operator::service_arguments(&server.host, "server");
         arguments.extend(addresses.flags());
         arguments.push(flag("advertise-address", addresses.api.ip()));
@@ -109,7 +110,7 @@ impl Injector {
         let net = self.net()?;
         let before = net.counter(COPY_CONNECTIONS_COUNTER)?;
         let host = original.copy(net.nsenter_args(COPY_NETNS), &self.cluster.scope);
-        let process = host.start(arguments, self.run.env.clone());
+        let process = host.start(arguments);
         self.hold(id, duration, std::future::pending()).await;
         switch_off(&process).await?;
         match net.counter(COPY_CONNECTIONS_COUNTER)? - before {

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use kontiki_local::host::tool;
+use kontiki_local::launch::cluster::flag;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
@@ -14,7 +15,6 @@ use crate::plan::PlanRng;
 use crate::real::disk::{Disk, filler};
 use crate::real::system::native;
 use crate::real::system::run_scope::RUN_ID_ENV_VAR;
-use crate::real::system::supervisor::flag;
 
 /// If the harness does not revert a fault on time, it is reverted this much later.
 const UNDO_GRACE_PERIOD: Duration = Duration::from_secs(30);

@@ -5,13 +5,13 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
 use kontiki_local::host::tool;
+use kontiki_local::launch::supervisor::{Process, describe_exit};
 use kontiki_node::runtime::hollow::{JOURNAL_FILE, OUTAGE_FILE};
 use nix::sys::signal::Signal;
 
 use super::{FaultTargets, InjectError, Injector, Proof, monitor};
 use crate::load::kv::member_channel;
 use crate::real::cluster::node_journal;
-use crate::real::system::supervisor::{Process, describe_exit};
 
 /// Maximum time for a process to exit after a signal.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);

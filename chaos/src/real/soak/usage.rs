@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use kontiki_local::launch::supervisor::Process;
 use tokio::task::JoinSet;
 
 use super::credentials::read_validity;
@@ -16,7 +17,6 @@ use crate::load::kv::RunContext;
 use crate::plan::fault::Dependency;
 use crate::real::cluster::LocalCluster;
 use crate::real::disk::faulty_fs::FaultyFs;
-use crate::real::system::supervisor::Process;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
