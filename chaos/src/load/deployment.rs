@@ -1,43 +1,28 @@
 //! Deployment workload on simulated nodes: created before the faults, disrupted by pod deletions
 //! during them, and checked for availability afterwards.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use bytes::Bytes;
+use anyhow::{Result, bail};
+use kontiki_base::Code;
 use kontiki_base::env::Env;
-use kontiki_proto::api::resources_client::ResourcesClient;
-use kontiki_proto::api::{
-    CreateRequest, DeleteRequest, GetRequest, ListRequest, Object, ObjectRef, Resource,
-};
+use kontiki_base::object::ObjectKey;
+use kontiki_client::api::{DeleteOptions, Scope};
+use kontiki_client::{ApiConfig, Client, transport};
+use kontiki_control::Kind;
+use kontiki_proto::env::SystemEnv;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 const DEPLOYMENT_NAME: &str = "chaos";
 
-/// A Kubernetes API client that manages the workload's Deployment.
+/// Manages the workload's Deployment.
 #[derive(Clone, Debug)]
 pub struct DeploymentWorkload {
-    client: ResourcesClient<Channel>,
+    client: Client,
     namespace: String,
     replicas: u32,
-}
-
-fn resource(group: &str, resource: &str) -> Option<Resource> {
-    Some(Resource {
-        group: group.into(),
-        version: "v1".into(),
-        resource: resource.into(),
-    })
-}
-
-fn object_ref(group: &str, plural: &str, namespace: &str, name: &str) -> Option<ObjectRef> {
-    Some(ObjectRef {
-        resource: resource(group, plural),
-        namespace: namespace.into(),
-        name: name.into(),
-        subresource: String::new(),
-    })
 }
 
 pub(crate) fn workload_manifest(kind: &str, name: &str, namespace: &str, replicas: u32) -> Value {
@@ -77,16 +62,27 @@ impl DeploymentWorkload {
     /// # Errors
     /// Fails if the API server rejects a request or does not respond.
     pub async fn create(channel: Channel, namespace: &str, replicas: u32) -> Result<Self> {
-        let mut pods = Self {
-            client: ResourcesClient::new(channel),
+        let config =
+            ApiConfig::with_channels(vec![("kubernetes".into(), transport::boxed(channel))]);
+        let client = Client::new(&config, Arc::new(SystemEnv::new()))?;
+        Self::create_with(client.without_retries(), namespace, replicas).await
+    }
+
+    /// Like [`Self::create`], with an existing client.
+    pub(crate) async fn create_with(
+        client: Client,
+        namespace: &str,
+        replicas: u32,
+    ) -> Result<Self> {
+        let pods = Self {
+            client,
             namespace: namespace.to_owned(),
             replicas,
         };
         let deployment = workload_manifest("Deployment", DEPLOYMENT_NAME, namespace, replicas);
         let service = service_manifest(DEPLOYMENT_NAME, namespace);
-        pods.create_object("", "services", &service).await?;
-        pods.create_object("apps", "deployments", &deployment)
-            .await?;
+        pods.create_object(Kind::Service, &service).await?;
+        pods.create_object(Kind::Deployment, &deployment).await?;
         Ok(pods)
     }
 
@@ -99,32 +95,15 @@ impl DeploymentWorkload {
         set["spec"]["podManagementPolicy"] = json!("Parallel");
         set["spec"]["template"]["metadata"]["annotations"][kontiki_control::failover::ANNOTATION] =
             json!("10");
-        self.create_object("apps", "statefulsets", &set).await
+        self.create_object(Kind::StatefulSet, &set).await
     }
 
-    async fn create_object(&mut self, group: &str, plural: &str, object: &Value) -> Result<()> {
-        let kind = object["kind"].as_str().unwrap_or_default().to_owned();
-        let api_version = object["apiVersion"].as_str().unwrap_or_default().to_owned();
-        let raw = Bytes::from(serde_json::to_vec(object)?);
-        let object = Some(Object {
-            api_version,
-            kind,
-            raw,
-            ..Object::default()
-        });
-        let request = CreateRequest {
-            resource: resource(group, plural),
-            namespace: self.namespace.clone(),
-            object,
-            ..Default::default()
-        };
-        match self.client.create(request).await {
+    async fn create_object(&self, kind: Kind, object: &Value) -> Result<()> {
+        match self.client.create(kind, object).await {
             // An earlier attempt created the object, but its response was lost or a later step
             // failed.
-            Err(status) if status.code() == tonic::Code::AlreadyExists => Ok(()),
-            result => result
-                .map(drop)
-                .with_context(|| format!("cannot create the workload's {plural} object")),
+            Err(error) if error.code == Code::AlreadyExists => Ok(()),
+            result => Ok(result.map(drop)?),
         }
     }
 
@@ -133,15 +112,8 @@ impl DeploymentWorkload {
     /// # Errors
     /// Fails if the API server does not respond.
     pub async fn ready_replicas(&mut self) -> Result<u32> {
-        let object = self
-            .client
-            .get(GetRequest {
-                r#ref: object_ref("apps", "deployments", &self.namespace, DEPLOYMENT_NAME),
-                revision: 0,
-            })
-            .await?
-            .into_inner();
-        let deployment: Value = serde_json::from_slice(&object.raw)?;
+        let key = ObjectKey::new(&self.namespace, DEPLOYMENT_NAME);
+        let deployment: Value = self.client.get(Kind::Deployment, &key).await?.parse()?;
         Ok(deployment["status"]["readyReplicas"]
             .as_u64()
             .and_then(|n| u32::try_from(n).ok())
@@ -176,30 +148,26 @@ impl DeploymentWorkload {
     }
 
     async fn ready_pods_with_nodes(&mut self) -> Result<Vec<(String, String)>> {
-        let request = ListRequest {
-            resource: resource("", "pods"),
+        let scope = Scope {
             namespace: self.namespace.clone(),
             label_selector: format!("app={DEPLOYMENT_NAME}"),
-            ..ListRequest::default()
+            ..Scope::default()
         };
-        let mut stream = self.client.list(request).await?.into_inner();
         let mut pods = Vec::new();
-        while let Some(message) = stream.message().await? {
-            for item in message.items {
-                let pod: Value = serde_json::from_slice(&item.raw)?;
-                let ready = pod["status"]["conditions"].as_array();
-                let ready = ready.is_some_and(|conditions| {
-                    conditions
-                        .iter()
-                        .any(|c| c["type"] == "Ready" && c["status"] == "True")
-                });
-                if ready && pod["metadata"]["deletionTimestamp"].is_null() {
-                    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-                    pods.push((
-                        text(&pod["metadata"]["name"]),
-                        text(&pod["spec"]["nodeName"]),
-                    ));
-                }
+        for item in self.client.list(Kind::Pod, &scope).await?.1 {
+            let pod: Value = item.parse()?;
+            let ready = pod["status"]["conditions"].as_array();
+            let ready = ready.is_some_and(|conditions| {
+                conditions
+                    .iter()
+                    .any(|c| c["type"] == "Ready" && c["status"] == "True")
+            });
+            if ready && pod["metadata"]["deletionTimestamp"].is_null() {
+                let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+                pods.push((
+                    text(&pod["metadata"]["name"]),
+                    text(&pod["spec"]["nodeName"]),
+                ));
             }
         }
         Ok(pods)
@@ -213,11 +181,9 @@ impl DeploymentWorkload {
         };
         let mut deleted = 0;
         for name in names.iter().take(count) {
-            let request = DeleteRequest {
-                r#ref: object_ref("", "pods", &self.namespace, name),
-                ..DeleteRequest::default()
-            };
-            deleted += usize::from(self.client.delete(request).await.is_ok());
+            let key = ObjectKey::new(&self.namespace, name);
+            let options = DeleteOptions::default();
+            deleted += usize::from(self.client.delete(Kind::Pod, &key, &options).await.is_ok());
         }
         deleted
     }

@@ -7,10 +7,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kontiki_proto::api::{EventType, WatchRequest};
-use tonic::{Code, Status};
+use kontiki_base::Revision;
+use kontiki_client::ApiError;
+use kontiki_client::api::{WatchEvent, key_of};
+use kontiki_control::Kind;
+use tonic::Code;
 
-use super::api::{self, ExternalCluster, config_map_value, resource};
+use super::api::{self, ExternalCluster, config_map_value};
 use crate::check::Outcome;
 use crate::check::store::linearizability;
 use crate::history::{CONFLICT_PREFIX, Change, History, OpRequest, OpResponse, Record};
@@ -39,8 +42,7 @@ pub(super) async fn run_client(
 ) {
     let mut rng = PlanRng::new(run.seed, &format!("target/{id}"));
     let mut known_revisions: BTreeMap<u64, i64> = BTreeMap::new();
-    let mut member = usize::from(id) % cluster.endpoint_count();
-    let mut api_client = cluster.endpoint_client(member);
+    let mut member = usize::from(id) % cluster.servers.len();
     let mut request_count = 0_u64;
     while !run.stop.load(Ordering::Relaxed) {
         let slot = rng.below(u64::from(run.load.keys));
@@ -58,17 +60,18 @@ pub(super) async fn run_client(
         let op = run
             .recorder
             .record_request(id, member, run.now(), request.clone());
+        let server = &cluster.servers[member];
         let outcome = match &request {
             OpRequest::Cas { expect, .. } => {
-                api::write_config_map(&mut api_client, &namespace, &key, &value, Some(*expect))
+                api::write_config_map(server, &namespace, &key, &value, *expect)
                     .await
                     .map(|revision| OpResponse::Written { revision })
             }
-            _ => api::read_config_map(&mut api_client, &namespace, &key)
+            _ => api::read_config_map(server, &namespace, &key)
                 .await
                 .map(|(revision, found)| OpResponse::Read { revision, found }),
         };
-        let response = outcome.unwrap_or_else(|status| error_response(&request, &status));
+        let response = outcome.unwrap_or_else(|error| error_response(&request, &error));
         match &response {
             OpResponse::Written { revision } => _ = known_revisions.insert(slot, *revision),
             OpResponse::Read { found, .. } => {
@@ -79,8 +82,7 @@ pub(super) async fn run_client(
         let has_failed = response.is_failure();
         run.recorder.record_response(op, run.now(), response);
         if has_failed || rng.below(100) == 0 {
-            member = (member + 1) % cluster.endpoint_count();
-            api_client = cluster.endpoint_client(member);
+            member = (member + 1) % cluster.servers.len();
         }
         run.env
             .sleep(if has_failed {
@@ -94,9 +96,10 @@ pub(super) async fn run_client(
 
 /// Converts an error to a response. A conflict is a definite rejection, but does not report the
 /// revision at which it occurred.
-fn error_response(request: &OpRequest, status: &Status) -> OpResponse {
-    let reason = format!("{:?}: {}", status.code(), status.message());
-    match status.code() {
+fn error_response(request: &OpRequest, error: &ApiError) -> OpResponse {
+    let code = Code::from(error.code.grpc());
+    let reason = format!("{code:?}: {}", error.message);
+    match code {
         Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition | Code::NotFound => {
             OpResponse::Refused {
                 reason: format!("{CONFLICT_PREFIX}: {reason}"),
@@ -122,48 +125,25 @@ pub(super) async fn record_changes(
     start_revision: i64,
 ) -> Result<()> {
     let end_revision = cluster.current_revision(namespace).await?;
-    let watch = WatchRequest {
-        resource: resource("", "configmaps"),
-        namespace: namespace.to_owned(),
-        after_revision: start_revision,
-        bookmarks: true,
-        ..WatchRequest::default()
-    };
-    let started_at = run.now();
-    let mut stream = cluster.endpoint_client(0).watch(watch).await?.into_inner();
-    let mut seen_revision = start_revision;
-    while seen_revision < end_revision {
+    let scope = api::scope(namespace);
+    let start = Revision::new(start_revision);
+    let mut watch = cluster.client.watch(Kind::ConfigMap, &scope, start).await?;
+    while watch.resume_revision().get() < end_revision {
         // An idle watch is taken as complete, because by then it has delivered every change that
         // the clients observed.
-        let next = tokio::time::timeout(WATCH_IDLE_TIMEOUT, stream.message()).await;
-        let Ok(message) = next else { break };
-        let message = message?
-            .with_context(|| format!("the watch ended at {} s", started_at / 1_000_000_000))?;
-        seen_revision = seen_revision.max(message.revision);
-        let Some(object) = &message.object else {
+        let next = tokio::time::timeout(WATCH_IDLE_TIMEOUT, watch.next()).await;
+        let Ok(event) = next else { break };
+        let event = event?.context("the server closed the watch")?;
+        let (WatchEvent::Upsert(object) | WatchEvent::Removed(object)) = &event else {
             continue;
         };
-        let config_map: serde_json::Value = serde_json::from_slice(&object.raw).unwrap_or_default();
-        let key = config_map["metadata"]["name"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned();
-        if !key.starts_with("register-") {
-            continue;
-        }
-        let revision = if object.revision > 0 {
-            object.revision
-        } else {
-            message.revision
-        };
-        match message.r#type() {
-            EventType::Added | EventType::Modified => run.recorder.record(Record::Change(
-                Change::put(revision, key, config_map_value(&object.raw)),
-            )),
-            EventType::Deleted => run
-                .recorder
-                .record(Record::Change(Change::delete(revision, key))),
-            _ => {}
+        let key = key_of(&object.parse()?).name;
+        let revision = object.revision.get();
+        if key.starts_with("register-") {
+            run.recorder.record(Record::Change(match event {
+                WatchEvent::Removed(_) => Change::delete(revision, key),
+                _ => Change::put(revision, key, config_map_value(&object.raw)),
+            }));
         }
     }
     Ok(())
@@ -176,6 +156,8 @@ pub(super) fn run_checks(history: &History) -> Vec<Outcome> {
 
 #[cfg(test)]
 mod tests {
+    use tonic::Status;
+
     use super::*;
 
     #[test]
@@ -185,21 +167,22 @@ mod tests {
             expect: 1,
             value: "v".into(),
         };
+        let error = |status| ApiError::from_status("write", &status);
         let read = OpRequest::Get { key: "k".into() };
         assert!(matches!(
-            error_response(&write, &Status::aborted("x")),
+            error_response(&write, &error(Status::aborted("x"))),
             OpResponse::Refused { .. }
         ));
         assert!(matches!(
-            error_response(&write, &Status::unavailable("x")),
+            error_response(&write, &error(Status::unavailable("x"))),
             OpResponse::Unknown { .. }
         ));
         assert!(matches!(
-            error_response(&write, &Status::deadline_exceeded("x")),
+            error_response(&write, &error(Status::deadline_exceeded("x"))),
             OpResponse::Unknown { .. }
         ));
         assert!(matches!(
-            error_response(&read, &Status::unavailable("x")),
+            error_response(&read, &error(Status::unavailable("x"))),
             OpResponse::Refused { .. }
         ));
     }

@@ -5,7 +5,7 @@
 //! covered by a watchdog lease. If this process dies, the watchdog reverts those changes and
 //! deletes the namespace.
 //!
-//! - `api`: the client of the existing cluster.
+//! - `api`: the operations on the existing cluster.
 //! - `load`: the workload and its checks.
 //! - `faults`: the faults that the API allows.
 
@@ -56,7 +56,7 @@ const DEFAULT_FAULT_INTERVAL: Duration = Duration::from_secs(15);
 pub(crate) async fn run(args: &RealArgs, kubeconfig: &Path) -> Result<Verdict> {
     validate_fault_flags(args)?;
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
-    let cluster = ExternalCluster::from_kubeconfig(kubeconfig)?;
+    let cluster = ExternalCluster::from_kubeconfig(kubeconfig, env.clone()).await?;
     super::collect_garbage(true).await?;
     let scope = RunScope::new(env.random_u64()).context("cannot create the run's directory")?;
     let watchdog = Watchdog::start(&scope).context("cannot start the watchdog process")?;
@@ -82,7 +82,7 @@ pub(crate) async fn run(args: &RealArgs, kubeconfig: &Path) -> Result<Verdict> {
         () = terminated() => Err(anyhow::anyhow!("interrupted")),
     };
     progress::clear_status();
-    let cleanup = cluster.delete_namespace(&namespace, env.as_ref()).await;
+    let cleanup = cluster.delete_namespace(&namespace).await;
     if cleanup.is_ok() {
         watchdog.disarm(lease);
     }
@@ -139,7 +139,7 @@ async fn run_workload(
         .context("cannot list the cluster's nodes")?;
     progress::print_line(&format!(
         "{} API endpoints, {} nodes; allowed faults: {:?}; namespace {namespace}",
-        cluster.endpoint_count(),
+        cluster.servers.len(),
         nodes.len(),
         args.allow
     ));
@@ -172,7 +172,7 @@ async fn run_workload(
         recorder,
     });
     let mut pods =
-        DeploymentWorkload::create(cluster.balanced_channel()?, namespace, REPLICAS).await?;
+        DeploymentWorkload::create_with(cluster.client.clone(), namespace, REPLICAS).await?;
     let elapsed = pods
         .wait_until_available(env.as_ref(), CONVERGENCE_TIMEOUT)
         .await
@@ -258,9 +258,9 @@ fn build_plan(args: &RealArgs) -> Result<Plan> {
 /// # Errors
 /// Fails if the cluster does not respond.
 pub(crate) async fn undo(kind: &str, kubeconfig: &Path, name: &str) -> Result<()> {
-    let cluster = ExternalCluster::from_kubeconfig(kubeconfig)?;
+    let cluster = ExternalCluster::from_kubeconfig(kubeconfig, Arc::new(SystemEnv::new())).await?;
     match kind {
-        "namespace" => cluster.delete_namespace(name, &SystemEnv::new()).await,
+        "namespace" => cluster.delete_namespace(name).await,
         "cordon" => cluster.set_unschedulable(name, false).await,
         other => anyhow::bail!("cannot undo {other:?}: expected `namespace` or `cordon`"),
     }
