@@ -4,6 +4,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use kontiki_base::mutant;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::cluster_state::{ClusterState, Delta};
 use kontiki_control::controllers::{self, Controller, Enqueue, ReconcileRequest};
@@ -29,6 +30,13 @@ pub(super) fn requests_for(
 ) -> Vec<ReconcileRequest> {
     let call_handlers = || {
         collect(|controller, enqueue| {
+            // Mutant M118: only a resync queues a Deployment.
+            mutant!(
+                "M118",
+                if controller.name == "deployment-controller" {
+                    return;
+                }
+            );
             for delta in deltas {
                 (controller.on_change)(state, delta, enqueue);
             }

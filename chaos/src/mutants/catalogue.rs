@@ -38,12 +38,12 @@ impl std::fmt::Display for Needs {
 
 impl Mutant {
     /// Returns whether running the store alone exposes the mutant. A mutant that only control-plane
-    /// checks (K…) catch needs the whole cluster.
+    /// checks (K… and `resync`) catch needs the whole cluster.
     pub fn is_store_only(&self) -> bool {
         !self
             .expected_checks
             .iter()
-            .all(|check| check.starts_with('K'))
+            .all(|check| check.starts_with('K') || *check == "resync")
     }
 
     /// Returns whether the mutant shows only after minutes, so that it needs the `long-running`
@@ -181,6 +181,7 @@ catalogue! {
     "M115" "agents/model/src/node_silence.rs" "after a full disruption, missing nodes get no new grace period", "Kubernetes semantics" => "K14", Scenario "full-disruption";
     "M116" "store/src/snapshot/scheduled/owner.rs" "a member without a quorum saves its stale state as the newest snapshot", "a stale read" => "restore", Scenario "backups";
     "M117" "store/src/snapshot/changes/clock.rs" "the seconds before a member has compared its clock cannot be restored", "a discarded sample" => "restore", Scenario "backups";
+    "M118" "agents/src/informer/handlers.rs" "changes do not queue the keys of the Deployment controller", "a missing event handler" => "resync";
 }
 
 #[cfg(test)]
@@ -238,7 +239,7 @@ mod tests {
     fn mutant_sites() -> Vec<Site> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let mut files = Vec::new();
-        for dir in ["store", "apiserver", "agents"] {
+        for dir in ["store", "apiserver", "agents", "src"] {
             collect_rust_files(&root.join(dir), &mut files);
         }
         let sites_of_file = |path: &PathBuf| {
