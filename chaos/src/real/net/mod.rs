@@ -390,6 +390,8 @@ fn packets_after(text: &str, marker: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_wait::blocking::eventually;
+
     use super::*;
 
     #[test]
@@ -423,7 +425,7 @@ mod tests {
         let pair = |a: &str, b: &str| (a.to_owned(), b.to_owned());
         let forward = [pair("s1", "s2")];
         let reverse = [pair("s2", "s1")];
-        net.cut(&forward, Duration::from_millis(500)).unwrap();
+        net.cut(&forward, Duration::from_secs(3)).unwrap();
         net.probe("s1", "s2").unwrap();
         net.probe("s2", "s1").unwrap();
         assert_eq!(
@@ -433,17 +435,15 @@ mod tests {
             ),
             (true, 0)
         );
-        while net
-            .nft_list("set bridge chaos cut")
-            .unwrap()
-            .contains("10.99.0.11")
-        {
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        net.add_loss("s1", 99, Duration::from_secs(5)).unwrap();
-        while net.counter("lost").unwrap() == 0 {
+        eventually("the cut has expired", || {
+            let cuts = net.nft_list("set bridge chaos cut").unwrap();
+            !cuts.contains("10.99.0.11")
+        });
+        net.add_loss("s1", 99, Duration::from_secs(60)).unwrap();
+        eventually("a packet is lost", || {
             net.probe("s1", "s2").unwrap();
-        }
+            net.counter("lost").unwrap() > 0
+        });
         scope.remove(false).unwrap();
         assert!(!any_netns_exists(&scope) && !scope.dir.exists());
     }
