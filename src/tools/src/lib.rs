@@ -5,6 +5,7 @@
 //! - `why`: explains the cluster's decisions.
 //! - `history`: `kontiki history`, `diff`, `get` and `undo`.
 //! - `apply`, `proto_export`: `kontiki apply` and `kontiki proto export`.
+//! - `support_bundle`: collects diagnostics for a bug report.
 //! - `discovery`: the resource types that a cluster serves.
 //! - `transact`: commits a transaction through failovers.
 
@@ -14,5 +15,6 @@ mod discovery;
 pub mod history;
 pub mod login;
 pub mod proto_export;
+pub mod support_bundle;
 mod transact;
 pub mod why;

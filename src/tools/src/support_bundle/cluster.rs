@@ -1,0 +1,113 @@
+//! Collects each server's view of the cluster, and summaries of its objects.
+
+use anyhow::{Result, ensure};
+use futures::future::{join, join_all, select_ok};
+use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
+use kontiki_registry::json::{list_at, str_at};
+use kontiki_server::status::report::STATUS_PATH;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::part::Part;
+use super::summary::{RESOURCES, summarize};
+
+/// The files of each server besides its version. The status includes members and elections.
+const SERVER_FILES: [(&str, &str); 7] = [
+    ("status.json", STATUS_PATH),
+    ("livez.txt", "/livez?verbose"),
+    ("readyz.txt", "/readyz?verbose"),
+    ("metrics.txt", "/metrics"),
+    ("metrics-store.txt", "/metrics/store"),
+    ("metrics-scheduler.txt", "/metrics/scheduler"),
+    ("metrics-controllers.txt", "/metrics/controller-manager"),
+];
+
+const PAGE_SIZE: &str = "250";
+
+pub(super) async fn collect(kube: Result<KubeArgs>, deadline: Instant) -> Vec<Part> {
+    let servers = match kube.and_then(|kube| kube.connect()) {
+        Ok(client) => client.each_server(),
+        Err(error) => return vec![Part::missing("cluster", error)],
+    };
+    let lists = RESOURCES.map(|(resource, fields)| {
+        let servers = &servers;
+        Part::collect(
+            format!("cluster/{resource}.jsonl"),
+            deadline,
+            async move |part: &mut Part| list(servers, resource, fields, part).await,
+        )
+    });
+    let views = servers
+        .iter()
+        .map(|(url, server)| collect_server(url, server, deadline));
+    let (mut parts, views) = join(join_all(lists), join_all(views)).await;
+    parts.extend(views.into_iter().flatten());
+    parts
+}
+
+async fn collect_server(url: &str, server: &KubeClient, deadline: Instant) -> Vec<Part> {
+    let address = url
+        .rsplit('@')
+        .next()
+        .unwrap_or(url)
+        .trim_start_matches("https://");
+    let is_special = |c: char| !c.is_ascii_alphanumeric() && c != '.' && c != '-';
+    let dir = format!("servers/{}", address.replace(is_special, "_"));
+    let collect_file = |(name, path): (&'static str, &'static str)| {
+        Part::collect(
+            format!("{dir}/{name}"),
+            deadline,
+            async move |part: &mut Part| download(server, path, part).await,
+        )
+    };
+    let version = collect_file(("version.json", "/version"));
+    let (version, mut parts) = join(version, join_all(SERVER_FILES.map(collect_file))).await;
+    match version.error {
+        // One error is enough for a server that is down.
+        Some(error) if parts.iter().all(|part| part.bytes.is_empty()) => {
+            return vec![Part::missing(dir, error)];
+        }
+        _ => parts.push(version),
+    }
+    parts
+}
+
+/// Keeps the body of an error too: that of a health endpoint names the failed checks.
+async fn download(server: &KubeClient, path: &str, part: &mut Part) -> Result<()> {
+    let mut response = server
+        .request(Method::GET, path, "*/*", &Value::Null)
+        .await?;
+    while let Some(chunk) = response.chunk().await? {
+        part.append(chunk)?;
+    }
+    let status = response.status();
+    ensure!(status.is_success(), "the server responded with {status}");
+    Ok(())
+}
+
+/// Appends one line for each object, from the server that responds first.
+async fn list(
+    servers: &[(String, KubeClient)],
+    resource: &str,
+    fields: &[&str],
+    part: &mut Part,
+) -> Result<()> {
+    let first_page = &format!("/api/v1/{resource}?limit=1");
+    let attempts = servers.iter().map(|(_, server)| {
+        Box::pin(async move { server.get(first_page).await.map(|page| (server, page)) })
+    });
+    let ((server, mut page), _) = select_ok(attempts).await?;
+    loop {
+        for object in list_at(&page, &["items"]) {
+            part.append(format!("{}\n", summarize(object, fields)))?;
+        }
+        let token = str_at(&page, &["metadata", "continue"]);
+        if token.is_empty() {
+            return Ok(());
+        }
+        let query = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs([("limit", PAGE_SIZE), ("continue", token)])
+            .finish();
+        page = server.get(&format!("/api/v1/{resource}?{query}")).await?;
+    }
+}
