@@ -7,8 +7,8 @@
 //!
 //! In the order of a run:
 //! - [`cli`]: the `kontiki chaos` command line.
-//! - [`plan`]: topology, workload, faults and expectations of a run, from a file, a built-in plan
-//!   or a seed.
+//! - [`catalogue`]: every fault, with its targets and the modes that can inject it.
+//! - [`plan`]: topology, workload, faults and expectations of a run, from a file or built in.
 //! - [`sim`]: simulation mode, which runs the real store deterministically from a seed.
 //! - [`real`]: real-process mode, which runs the real binary and injects faults into its processes.
 //! - [`load`]: workload clients that record their operations.
@@ -26,6 +26,7 @@
 //! - [`mutants`]: the catalogue of deliberately injected bugs.
 //! - [`score`]: how many of them the simulation catches.
 
+pub mod catalogue;
 pub mod check;
 pub mod cli;
 pub mod history;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kontiki_experiment::status::Run;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::check::{self, CHECKS, Evaluator, Outcome, Violation};
 use crate::history::{Conclusion, FaultOutcome, History, OpResponse, ProbeResult};
@@ -26,7 +27,24 @@ pub enum Verdict {
     Violation,
 }
 
+/// How a command has ended.
+#[derive(Debug)]
+pub struct CommandResult {
+    pub exit_code: u8,
+    /// What `-o json` prints.
+    pub json: Value,
+}
+
 impl Verdict {
+    /// Returns the result of a command that has this verdict. `json` must be an object.
+    pub fn with(self, mut json: Value) -> CommandResult {
+        json["verdict"] = json!(self);
+        CommandResult {
+            exit_code: self.exit_code(),
+            json,
+        }
+    }
+
     pub const fn exit_code(self) -> u8 {
         match self {
             Self::Pass => 0,
@@ -366,6 +384,28 @@ impl Findings {
                 self.bound_violations
                     .push(Violation::new("availability", detail).at(from.midpoint(until)));
             }
+        }
+    }
+
+    /// Returns what [`Self::print`] shows, as data.
+    pub fn to_result(&self, history: &History, impacts: &[FaultImpact]) -> CommandResult {
+        let json = json!({
+            "verdict": self.verdict(),
+            "violations": self.all_violations().collect::<Vec<_>>(),
+            "unproven": self.unproven,
+            "vacuous": self.vacuous,
+            "skipped": self.skipped,
+            "passed": self.passed,
+            "unexercised": self.unexercised,
+            "allowed_failures": self.allowed_failures,
+            "probes": self.probes.iter().map(|probe| &probe.status).collect::<Vec<_>>(),
+            "command_exit_code": self.command_exit_code,
+            "impact": impact::summarize(impacts),
+            "reproduce": history.header.replay,
+        });
+        CommandResult {
+            exit_code: self.exit_code(),
+            json,
         }
     }
 

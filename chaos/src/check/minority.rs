@@ -7,9 +7,7 @@ use crate::history::{FaultOutcome, FaultRecord, History, Nanos};
 /// Faults that delay no request to the store and no heartbeat, whichever servers they hit.
 const HARMLESS_FAULTS: &[&str] = &[
     "clock-jump",
-    "wall-jump",
     "clock-drift",
-    "drift",
     "dependency",
     "reconcile-bug",
     "compact",
@@ -23,7 +21,7 @@ const CATCH_UP_TIME: Nanos = 5_000_000_000;
 pub(super) fn impairs_servers(fault: &FaultRecord) -> bool {
     !matches!(fault.outcome, FaultOutcome::Skipped { .. })
         && fault.nodes.is_empty()
-        && !HARMLESS_FAULTS.contains(&fault.kind.as_str())
+        && !HARMLESS_FAULTS.contains(&fault.name())
 }
 
 /// Returns whether these faults of servers together hit only a minority of them.

@@ -10,7 +10,7 @@ use crate::check::{Outcome, Verdict, run_checks};
 use crate::history::History;
 use crate::report::data::ReportData;
 use crate::report::files;
-use crate::verdict::Verdict as RunVerdict;
+use crate::verdict::{CommandResult, Verdict as RunVerdict};
 
 /// Check a recorded history again
 #[derive(Debug, Args)]
@@ -40,19 +40,20 @@ pub struct ReportArgs {
 ///
 /// # Errors
 /// Fails if the history is missing or corrupt, or if the requested report cannot be written.
-pub fn check(args: &CheckArgs) -> Result<RunVerdict> {
+pub fn check(args: &CheckArgs) -> Result<CommandResult> {
     let (history, outcomes) = load_and_check(&args.path)?;
     print!("{}", format_outcomes(&outcomes));
     if let Some(dir) = &args.report {
         write_report(dir, &history, &outcomes)?;
     }
     let data = ReportData::new(&history, &outcomes);
+    let json = serde_json::json!({ "checks": data.checks, "incomplete": data.incomplete });
     data.incomplete
         .iter()
         .for_each(|reason| println!("incomplete: {reason}"));
     if let Some(first) = &data.first_violation {
         println!("verdict: VIOLATED ({first})");
-        return Ok(RunVerdict::Violation);
+        return Ok(RunVerdict::Violation.with(json));
     }
     if data.incomplete.is_empty() {
         println!(
@@ -63,7 +64,7 @@ pub fn check(args: &CheckArgs) -> Result<RunVerdict> {
                 ""
             }
         );
-        return Ok(RunVerdict::Pass);
+        return Ok(RunVerdict::Pass.with(json));
     }
     let has_unproved_fault = history
         .conclusion
@@ -74,7 +75,7 @@ pub fn check(args: &CheckArgs) -> Result<RunVerdict> {
         RunVerdict::Vacuous
     };
     println!("verdict: {}", verdict.label());
-    Ok(verdict)
+    Ok(verdict.with(json))
 }
 
 /// Runs `kontiki chaos report`.
@@ -184,7 +185,9 @@ mod tests {
                 path: dir.path().into(),
                 report: Some(dir.path().join("report")),
             };
-            assert_eq!(check(&args).unwrap(), expected);
+            let result = check(&args).unwrap();
+            assert_eq!(result.exit_code, expected.exit_code());
+            assert_eq!(result.json["verdict"], serde_json::json!(expected));
             assert!(dir.path().join("report").join(files::HTML_FILE).exists());
         }
         assert!(

@@ -1,201 +1,235 @@
-//! The commands `kontiki chaos list` and `kontiki chaos explain`.
+//! The command `kontiki chaos explain`.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_experiment::fault as application;
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
 
-use crate::check::{CHECKS, Evaluator, Violation, predicate_of};
+use crate::catalogue::{self, FaultInfo, MODES};
+use crate::check::{CHECKS, Evaluator, Violation};
 use crate::mutants;
-use crate::plan::builtin;
-use crate::plan::fault::table::{self, FAULTS, Support};
+use crate::plan::fault::{Fault, name_in_plans};
+use crate::plan::{Entry, Plan, builtin, matrix};
+use crate::sim::schedule::scenario::SCENARIOS;
 
-/// Prints all faults, plans, checks and mutants.
-pub(super) fn print_list() {
-    let label_if_supported =
-        |support: Support, label: &'static str| if support.is_supported() { label } else { "" };
-    println!("faults (sim: available in simulation, real: available with real processes)");
-    for info in FAULTS {
-        println!(
-            "  {:<16} {:<4} {:<5} {}",
-            info.name,
-            label_if_supported(info.sim, "sim"),
-            label_if_supported(info.real, "real"),
-            info.description
-        );
-    }
-    println!(
-        "faults on your pods and API clients (in plans, Experiments and `kontiki chaos inject`)"
-    );
-    for info in application::FAULTS {
-        println!("  {:<16} {}", info.name, info.description);
-    }
-    println!("plans (the name of every fault in the first list is also a plan)");
-    for name in builtin::names()
-        .into_iter()
-        .filter(|name| table::find(name).is_none())
-    {
-        println!(
-            "  {name:<16} {}",
-            builtin::description(name).unwrap_or_default()
-        );
-    }
-    print_checks_and_mutants();
+/// One meaning of a name.
+#[derive(Serialize)]
+pub(super) struct Topic {
+    pub(super) kind: &'static str,
+    pub(super) name: String,
+    pub(super) description: String,
+    /// Labels and their texts.
+    #[serde(serialize_with = "as_map")]
+    pub(super) details: Vec<(String, String)>,
 }
 
-fn print_checks_and_mutants() {
-    println!("checks");
-    for check in CHECKS {
-        println!("  {:<18} {}", check.name, check.predicate);
-        match check.evaluator {
-            Evaluator::NotImplemented(reason) => println!("  {:<18} NOT IMPLEMENTED: {reason}", ""),
-            Evaluator::Harness => {
-                println!("  {:<18} (verified by the harness while the plan runs)", "")
-            }
-            Evaluator::History(_) => {}
+fn as_map<S: Serializer>(pairs: &[(String, String)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(pairs.iter().cloned())
+}
+
+impl Topic {
+    fn new(kind: &'static str, name: &str, description: &str) -> Self {
+        Self {
+            kind,
+            name: name.to_owned(),
+            description: description.to_owned(),
+            details: Vec::new(),
         }
     }
-    println!("rules within checks");
-    for (name, rule) in Violation::RULES {
-        println!("  {name:<18} {rule}");
-    }
-    println!("mutants (deliberate bugs that `kontiki chaos score` must detect)");
-    for mutant in mutants::CATALOGUE {
-        println!(
-            "  {:<5} {} ({}; {})",
-            mutant.id, mutant.description, mutant.origin, mutant.site
-        );
+
+    /// Adds a detail unless it is empty.
+    fn with(mut self, label: &str, text: &str) -> Self {
+        if !text.is_empty() {
+            self.details.push((label.to_owned(), text.to_owned()));
+        }
+        self
     }
 }
 
-/// Returns the lines that describe the fault, plan, check or mutant called `name`.
-pub(super) fn explain(name: &str) -> anyhow::Result<Vec<String>> {
-    if let Some(plan) = builtin::plan(name) {
-        let mut lines = vec![format!("{name}: {}", plan.about)];
-        let faults: BTreeSet<&str> = plan
-            .schedule
+impl fmt::Display for Topic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}: {}", self.name, self.description)?;
+        self.details
             .iter()
-            .map(|entry| entry.fault.name())
-            .collect();
-        for info in faults.into_iter().filter_map(table::find) {
-            if info.name != name {
-                lines.push(format!("uses fault {}: {}", info.name, info.description));
-            }
-            lines.extend(explain_fault(info));
-        }
-        lines.push("plan as YAML:".to_owned());
-        lines.extend(plan.to_yaml().lines().map(|line| format!("    {line}")));
-        return Ok(lines);
+            .try_for_each(|(label, text)| writeln!(f, "  {label:<19} {text}"))
     }
-    if let Some(info) = application::find(name) {
-        return Ok(explain_application_fault(info));
-    }
-    if let Some(mutant) = mutants::find(name) {
-        let setting = mutant
-            .needs
-            .map_or_else(String::new, |needs| format!(" in {needs}"));
-        return Ok(vec![
-            format!("{name}: {}", mutant.description),
-            format!("  origin     {}", mutant.origin),
-            format!("  site       {}", mutant.site),
-            format!(
-                "  caught by  {}{setting}",
-                mutant.expected_checks.join(", ")
-            ),
-        ]);
-    }
-    let predicate = predicate_of(name);
+}
+
+pub(super) fn run(name: &str, output: OutputArgs) -> anyhow::Result<()> {
+    let topics = explain(name);
     anyhow::ensure!(
-        !predicate.is_empty(),
+        !topics.is_empty(),
         "unknown fault, plan, check or mutant {name:?}; run `kontiki chaos list` to see all names"
     );
-    Ok(vec![format!("{name}: {predicate}")])
+    let plan = builtin::plan(name);
+    output.print(&json!({ "topics": topics, "plan": plan }), || {
+        let yaml = plan.as_ref().map(Plan::to_yaml);
+        let yaml =
+            yaml.map(|yaml| format!("plan as YAML:\n{}", yaml.trim_end()).replace('\n', "\n    "));
+        let parts: Vec<_> = topics.iter().map(ToString::to_string).chain(yaml).collect();
+        parts.join("\n")
+    })
 }
 
-fn explain_application_fault(info: &application::FaultInfo) -> Vec<String> {
-    let target = if info.injector == application::Injector::Server {
-        "a client"
-    } else {
-        "pods"
-    };
-    let mut lines = vec![
-        format!("{}: {}", info.name, info.description),
-        format!("  {:<17} {target}", "target"),
-        format!("  {:<17} the number of {}", "proof of effect", info.hits),
-    ];
-    let schema = schemars::schema_for!(application::Fault).to_value();
-    let variants = schema["oneOf"].as_array().into_iter().flatten();
-    let parameters = variants.filter_map(|v| v["properties"][info.name]["properties"].as_object());
-    for (name, parameter) in parameters.flatten() {
-        let description = parameter["description"]
+/// Returns every meaning of `name`, and then the faults that it uses if it is a plan or an entry.
+fn explain(name: &str) -> Vec<Topic> {
+    let faults = catalogue::all().filter(|info| info.names().any(|known| known == name));
+    let mut found: Vec<_> = faults.map(fault_topic).collect();
+    found.extend(topics().into_iter().filter(|topic| topic.name == name));
+    let mut entries = builtin::plan(name).map_or_else(Vec::new, |plan| plan.schedule);
+    if found.is_empty()
+        && let Some(entry) = find_entry(name)
+    {
+        found.push(Topic::new(
+            "entry",
+            name,
+            &format!("the fault {}", json!(entry.fault)),
+        ));
+        entries.push(entry);
+    }
+    let mut used: BTreeSet<_> = entries.iter().map(|entry| entry.fault.name()).collect();
+    used.remove(name);
+    found.extend(
+        used.into_iter()
+            .filter_map(catalogue::find)
+            .map(fault_topic),
+    );
+    found
+}
+
+/// Finds a cell of the matrix, with or without its role, or an entry of a built-in plan.
+fn find_entry(name: &str) -> Option<Entry> {
+    let has_name = |cell: &Entry| cell.id == name || cell.id.rsplit('/').next() == Some(name);
+    matrix::cells().into_iter().find(has_name).or_else(|| {
+        let plans = builtin::names().into_iter().filter_map(builtin::plan);
+        plans
+            .flat_map(|plan| plan.schedule)
+            .find(|entry| entry.label() == name)
+    })
+}
+
+/// Returns everything that has a name, except faults and entries.
+pub(super) fn topics() -> Vec<Topic> {
+    let mut topics = Vec::new();
+    topics.extend(MODES.map(|(mode, text)| Topic::new("mode", &name_in_plans(mode), text)));
+    topics.extend(SCENARIOS.map(|(_, name, text)| {
+        Topic::new("scenario", name, &format!("a simulated scenario: {text}"))
+    }));
+    for (kind, table) in [("plan", builtin::SCENARIOS), ("rule", Violation::RULES)] {
+        topics.extend(
+            table
+                .iter()
+                .map(|(name, text)| Topic::new(kind, name, text)),
+        );
+    }
+    topics.extend(CHECKS.iter().map(|check| {
+        let note = match check.evaluator {
+            Evaluator::NotImplemented(reason) => &format!(" (NOT IMPLEMENTED: {reason})"),
+            Evaluator::Harness => " (verified by the harness while the plan runs)",
+            Evaluator::History(_) => "",
+        };
+        Topic::new("check", check.name, &[check.predicate, note].concat())
+    }));
+    topics.extend(mutants::CATALOGUE.iter().map(|mutant| {
+        let needs = mutant.needs.map(|needs| needs.to_string());
+        Topic::new("mutant", mutant.id, mutant.description)
+            .with("origin", mutant.origin)
+            .with("site", mutant.site)
+            .with("caught by", &mutant.expected_checks.join(", "))
+            .with("needs", &needs.unwrap_or_default())
+    }));
+    topics
+}
+
+pub(super) fn join_names(values: &[impl Serialize]) -> String {
+    values
+        .iter()
+        .map(name_in_plans)
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+pub(super) fn fault_topic(info: &FaultInfo) -> Topic {
+    let prerequisites: Vec<_> = info.prerequisites.iter().map(|p| p.description()).collect();
+    let mut topic = Topic::new("fault", info.name, info.description)
+        .with("aliases", &info.aliases.join(", "))
+        .with("targets", &join_names(info.targets))
+        .with("modes", &join_names(info.modes))
+        .with("limitation", info.limitation)
+        .with("injection", info.injection)
+        .with("healing", info.healing)
+        .with("proof", info.proof)
+        .with("prerequisites", &prerequisites.join("; "));
+    topic.details.extend(parameters::<Fault>(info.name, ""));
+    if let Some(on_pods) = application::find(info.name) {
+        let is_shared = Fault::from_name(info.name).is_some();
+        let suffix = if is_shared { " (pods)" } else { "" };
+        topic = topic.with(
+            &format!("proof{suffix}"),
+            &format!("the number of {}", on_pods.hits),
+        );
+        topic
+            .details
+            .extend(parameters::<application::Fault>(info.name, suffix));
+    }
+    topic
+}
+
+/// Returns a label and a description for each parameter that `fault` has in the enum `T`.
+fn parameters<T: schemars::JsonSchema>(fault: &str, suffix: &str) -> Vec<(String, String)> {
+    let schema = schemars::schema_for!(T).to_value();
+    let variants = items(&schema["oneOf"]);
+    let parameters = variants.filter_map(|v| v["properties"][fault]["properties"].as_object());
+    let describe = |(name, parameter): (&String, &Value)| {
+        let mut text = parameter["description"]
             .as_str()
             .unwrap_or_default()
             .replace('\n', " ");
-        let default = parameter
-            .get("default")
-            .map(|value| format!(" Default: {value}"));
-        lines.push(format!(
-            "  {:<17} {description}{}",
-            format!("{name}="),
-            default.unwrap_or_default()
-        ));
-    }
-    lines
+        let pointer = parameter["$ref"].as_str().and_then(|r| r.strip_prefix('#'));
+        let own_type = pointer.and_then(|p| schema.pointer(p)).unwrap_or(parameter);
+        let values = items(&own_type["oneOf"]).map(|value| &value["const"]);
+        let values: Vec<_> = values.chain(items(&own_type["enum"])).collect();
+        if !values.is_empty() {
+            text.push_str(&format!(" One of: {}.", join_names(&values)));
+        }
+        text.extend(parameter.get("default").map(|v| format!(" Default: {v}")));
+        (format!("{name}={suffix}"), text)
+    };
+    parameters.flatten().map(describe).collect()
 }
 
-fn explain_fault(info: &table::FaultInfo) -> Vec<String> {
-    let describe = |support: Support| match support {
-        Support::Supported => "yes".to_owned(),
-        Support::Unsupported(reason) => format!("no: {reason}"),
-    };
-    let prerequisites: Vec<&str> = info
-        .prerequisites
-        .iter()
-        .map(|prerequisite| prerequisite.description())
-        .collect();
-    let details = [
-        ("simulation", describe(info.sim)),
-        ("real processes", describe(info.real)),
-        ("injection", info.injection.to_owned()),
-        ("healing", info.healing.to_owned()),
-        ("proof of effect", info.proof.to_owned()),
-        (
-            "prerequisites",
-            if prerequisites.is_empty() {
-                "none".to_owned()
-            } else {
-                prerequisites.join("; ")
-            },
-        ),
-    ];
-    details
-        .into_iter()
-        .filter(|(_, text)| !text.is_empty())
-        .map(|(label, text)| format!("  {label:<17} {text}"))
-        .collect()
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn meanings(name: &str) -> Vec<String> {
+        explain(name).into_iter().map(|topic| topic.name).collect()
+    }
+
     #[test]
-    fn explain_covers_every_listed_name() {
-        let checks = CHECKS
-            .iter()
-            .map(|check| check.name)
-            .chain(Violation::RULES.iter().map(|(name, _)| *name));
-        let mutants = mutants::CATALOGUE.iter().map(|mutant| mutant.id);
-        for name in builtin::names().into_iter().chain(checks).chain(mutants) {
-            assert!(
-                explain(name).unwrap()[0].starts_with(&format!("{name}: ")),
-                "{name}"
-            );
+    fn explain_resolves_aliases_plans_and_cells() {
+        for name in ["loss", "lossy", "pod-loss"] {
+            assert_eq!(meanings(name), ["loss"]);
         }
-        let leader_kill = explain("leader-kill").unwrap().join("\n");
-        assert!(
-            leader_kill.contains("uses fault crash") && leader_kill.contains("proof of effect"),
-            "{leader_kill}"
-        );
-        assert!(explain("no-such-thing").is_err());
+        assert_eq!(meanings("kill"), ["crash", "client-kill"]);
+        for (name, fault) in [
+            ("leader-kill", "crash"),
+            ("stale-trap", "partition"),
+            ("follower/disk-nearly-full", "disk-fill"),
+            ("kms-hang", "dependency"),
+        ] {
+            assert_eq!(meanings(name), [name, fault]);
+        }
+        for name in ["K14", "resync", "M01", "api-port", "backup-outage"] {
+            assert_eq!(meanings(name), [name]);
+        }
+        assert!(meanings("no-such-thing").is_empty());
     }
 }

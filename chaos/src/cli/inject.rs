@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 
 use crate::plan::HumanDuration;
 use crate::real::args::parse_duration;
-use crate::verdict::Verdict;
+use crate::verdict::{CommandResult, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -29,7 +29,7 @@ pub struct InjectArgs {
     parameters: Vec<String>,
 
     /// How long the fault lasts [default: 10s]
-    #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     duration: Option<HumanDuration>,
 
     /// Label selector of the pods [default: all pods of the namespace]
@@ -159,7 +159,7 @@ impl InjectArgs {
     }
 }
 
-pub(super) async fn run(args: &InjectArgs) -> Result<Verdict> {
+pub(super) async fn run(args: &InjectArgs) -> Result<CommandResult> {
     let client = args.kube.connect()?;
     let collection = crd::collection_path((!args.cluster_scoped).then_some(&client.namespace));
     let object = json!({
@@ -194,7 +194,7 @@ pub(super) async fn run(args: &InjectArgs) -> Result<Verdict> {
     }
 }
 
-async fn follow(client: &KubeClient, path: &str) -> Result<Verdict> {
+async fn follow(client: &KubeClient, path: &str) -> Result<CommandResult> {
     let mut has_printed_pods = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -230,6 +230,7 @@ async fn follow(client: &KubeClient, path: &str) -> Result<Verdict> {
             Some(injection) => println!("the fault has ended; {}", injection.message),
             None => eprintln!("error: {}", run.message),
         }
-        return Ok(verdict);
+        let name = &object["metadata"]["name"];
+        return Ok(verdict.with(json!({ "experiment": name, "status": run })));
     }
 }

@@ -1,26 +1,32 @@
 //! The `kontiki chaos` command line: argument parsing and dispatch.
 //!
 //! - [`check`]: `check` and `report`, which read a recorded history.
-//! - `explain`: `list` and `explain`.
+//! - `list`, `explain`: the names of faults, plans, checks and mutants, and their meanings.
+//! - `output`: the flag `-o json`.
 //! - `inject`: one fault in a running cluster.
 
 pub mod check;
 mod explain;
 mod inject;
+mod list;
+mod output;
+#[cfg(test)]
+mod reference;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{Args, Subcommand};
 use futures::future::LocalBoxFuture;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_proto::env::terminated;
 
-use self::explain::{explain, print_list};
+use self::output::{WithOutput, report};
 use crate::HarnessConfig;
 use crate::plan::Plan;
 use crate::real::args::{BenchArgs, MatrixArgs, RealArgs};
 use crate::sim::cli::SimArgs;
-use crate::verdict::Verdict;
+use crate::verdict::{CommandResult, Verdict};
 
 /// Arguments of `kontiki chaos`.
 #[derive(Debug, Args)]
@@ -38,31 +44,31 @@ pub enum ChaosCommand {
     /// Exit codes: 0 if all checks passed; 1 if a check failed; 2 if the run could not be carried
     /// out, or there is no proof that a fault took effect; 3 if too little happened for a pass to
     /// be meaningful.
-    Real(Box<RealArgs>),
+    Real(WithOutput<RealArgs>),
     /// Test an operator with a fault at each of its API calls
     ///
     /// Exit codes: 0 if every fault led to the same objects as the run without faults; 1 if one did
     /// not; 2 if the test could not be carried out; 3 if more than a quarter of the faults hit no
     /// call.
-    Operator(Box<crate::operator::args::OperatorArgs>),
+    Operator(WithOutput<crate::operator::args::OperatorArgs>),
     /// Inject one fault into pods or an API client of a running cluster
     ///
     /// Exit codes: 0 if the fault took effect; 2 if it was refused; 3 if it hit nothing.
-    Inject(Box<inject::InjectArgs>),
+    Inject(WithOutput<inject::InjectArgs>),
     /// Inject faults into simulated clusters. A seed determines the cluster, the fault schedule and
     /// the history
     ///
     /// Exit codes: 0 if all checks passed; 1 if a check failed (the first line shows how to
     /// reproduce it); 2 if the simulation could not run or was interrupted (the runs so far are
     /// reported); 3 if no fault took effect in any run or, with --plan, in at least one run.
-    Sim(Box<SimArgs>),
+    Sim(WithOutput<SimArgs>),
     /// Replay one `sim` seed, or a schedule from a file
     ///
     /// Exit codes: 0 if all checks passed; 1 if a check failed; 2 if the simulation could not run;
     /// 3 if no fault took effect.
-    Replay(Box<crate::sim::cli::ReplayArgs>),
+    Replay(WithOutput<crate::sim::cli::ReplayArgs>),
     /// Inject one fault repeatedly and print a table of its impact
-    Bench(BenchArgs),
+    Bench(WithOutput<BenchArgs>),
     /// Break each server role and each outside dependency in turn, with real processes, and check
     /// that the cluster keeps serving and that its status names the cause
     ///
@@ -70,12 +76,12 @@ pub enum ChaosCommand {
     ///
     /// Exit codes: 0 if all cells passed; 1 if a check failed; 2 if a run could not be carried out,
     /// or there is no proof that a fault took effect; 3 if this machine cannot inject a fault.
-    Matrix(MatrixArgs),
+    Matrix(WithOutput<MatrixArgs>),
     /// Run the checks again on a recorded run
     ///
     /// Exit codes: 0 if the run passed; 1 if a check or the run's command failed; 2 if there is no
     /// proof that a fault took effect; 3 if too little happened or the run did not finish.
-    Check(check::CheckArgs),
+    Check(WithOutput<check::CheckArgs>),
     /// Regenerate the HTML, JSON and JUnit reports of a recorded run
     Report(check::ReportArgs),
     /// Enable each mutant (a deliberate bug) in turn and count how many the checks catch
@@ -84,14 +90,16 @@ pub enum ChaosCommand {
     ///
     /// Exit codes: 0 if all mutants were caught; 1 if some survived; 2 if the score could not be
     /// computed.
-    Score(crate::score::ScoreArgs),
+    Score(WithOutput<crate::score::ScoreArgs>),
     /// List faults, plans, checks and mutants
-    List,
+    List(OutputArgs),
     /// Describe a fault, a built-in plan, a check or a mutant
     Explain {
-        /// A name printed by `kontiki chaos list`
+        /// A name or alias that `kontiki chaos list` or another chaos command prints
         #[arg(value_name = "NAME")]
         name: String,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Print the JSON schema of plan files
     Schema,
@@ -102,7 +110,7 @@ pub enum ChaosCommand {
         name: String,
     },
     /// Test which faults can be injected on this machine
-    Doctor,
+    Doctor(OutputArgs),
     /// Remove what killed runs have left behind on this machine
     Gc,
     /// Clean up after the harness if it dies
@@ -147,52 +155,54 @@ pub fn run<'a>(args: &'a ChaosArgs, config: &'a HarnessConfig) -> LocalBoxFuture
 
 async fn dispatch(args: &ChaosArgs, config: &HarnessConfig) -> anyhow::Result<u8> {
     let pass_or_invalid = |ok: bool| if ok { Verdict::Pass } else { Verdict::Invalid }.exit_code();
-    let pass_or_violation = |ok: bool| {
-        if ok {
-            Verdict::Pass
-        } else {
-            Verdict::Violation
-        }
-        .exit_code()
-    };
     match &args.command {
-        ChaosCommand::Real(real) => return crate::real::run(real, config).await,
-        ChaosCommand::Operator(args) => {
-            return Box::pin(crate::operator::run(args))
-                .await
-                .map(Verdict::exit_code);
+        ChaosCommand::Real(WithOutput { args, output }) => {
+            return report(*output, Box::pin(crate::real::run(args, config))).await;
         }
-        ChaosCommand::Inject(args) => return inject::run(args).await.map(Verdict::exit_code),
-        ChaosCommand::Sim(args) => return simulate_until_interrupted(args).map(Verdict::exit_code),
-        ChaosCommand::Replay(args) => {
-            return tokio::task::block_in_place(|| crate::sim::cli::replay(args, config.version))
-                .map(Verdict::exit_code);
+        ChaosCommand::Operator(WithOutput { args, output }) => {
+            return report(*output, Box::pin(crate::operator::run(args))).await;
         }
-        ChaosCommand::Bench(bench) => {
-            return crate::real::bench::run(bench, config)
-                .await
-                .map(Verdict::exit_code);
+        ChaosCommand::Inject(WithOutput { args, output }) => {
+            return report(*output, Box::pin(inject::run(args))).await;
         }
-        ChaosCommand::Matrix(args) => {
-            return Box::pin(crate::real::matrix::run(args, config))
-                .await
-                .map(Verdict::exit_code);
+        ChaosCommand::Sim(WithOutput { args, output }) => {
+            return report(
+                *output,
+                Box::pin(async { simulate_until_interrupted(args) }),
+            )
+            .await;
         }
-        ChaosCommand::Check(args) => return check::check(args).map(Verdict::exit_code),
+        ChaosCommand::Replay(WithOutput { args, output }) => {
+            let replay = || crate::sim::cli::replay(args, config.version);
+            return report(
+                *output,
+                Box::pin(async { tokio::task::block_in_place(replay) }),
+            )
+            .await;
+        }
+        ChaosCommand::Bench(WithOutput { args, output }) => {
+            return report(*output, Box::pin(crate::real::bench::run(args, config))).await;
+        }
+        ChaosCommand::Matrix(WithOutput { args, output }) => {
+            return report(*output, Box::pin(crate::real::matrix::run(args, config))).await;
+        }
+        ChaosCommand::Check(WithOutput { args, output }) => {
+            return report(*output, Box::pin(async { check::check(args) })).await;
+        }
+        ChaosCommand::Score(WithOutput { args, output }) => {
+            let score = async { crate::score::sim_runner::run(args, config.version) };
+            return report(*output, Box::pin(score)).await;
+        }
         ChaosCommand::Report(args) => {
             check::report(args)?;
         }
-        ChaosCommand::Score(args) => {
-            return Ok(pass_or_violation(crate::score::sim_runner::run(
-                args,
-                config.version,
-            )?));
-        }
-        ChaosCommand::List => print_list(),
-        ChaosCommand::Explain { name } => explain(name)?.iter().for_each(|line| println!("{line}")),
+        ChaosCommand::List(output) => list::run(*output)?,
+        ChaosCommand::Explain { name, output } => explain::run(name, *output)?,
         ChaosCommand::Schema => println!("{}", serde_json::to_string_pretty(&Plan::schema())?),
         ChaosCommand::Plan { name } => print!("{}", Plan::find(name)?.to_yaml()),
-        ChaosCommand::Doctor => return Ok(pass_or_invalid(crate::real::doctor::run().await?)),
+        ChaosCommand::Doctor(output) => {
+            return report(*output, Box::pin(crate::real::doctor::run())).await;
+        }
         ChaosCommand::Gc => return Ok(pass_or_invalid(crate::real::collect_garbage(false).await?)),
         ChaosCommand::Keeper { id } => {
             let id = id.clone();
@@ -223,7 +233,7 @@ async fn dispatch(args: &ChaosArgs, config: &HarnessConfig) -> anyhow::Result<u8
 }
 
 /// Runs [`crate::sim::cli::sim`] until it finishes or is interrupted with Ctrl-C.
-fn simulate_until_interrupted(args: &SimArgs) -> anyhow::Result<Verdict> {
+fn simulate_until_interrupted(args: &SimArgs) -> anyhow::Result<CommandResult> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let interrupted_by_signal = Arc::clone(&interrupted);
     tokio::spawn(async move {

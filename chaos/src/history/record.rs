@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ops::{Change, ObservedKv, OpRequest, OpResponse};
 use super::{Nanos, Op, UsageSample};
+use crate::catalogue::{self, Damage};
 
 /// One line of a history file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -358,7 +359,8 @@ pub struct FaultRecord {
     /// The fault's ID, which the matching [`HealRecord`] repeats.
     pub id: u32,
     pub at: Nanos,
-    /// The name of the fault.
+    /// The name of the fault, or an alias. Compare [`Self::name`] instead, unless a rule is about
+    /// only that form of the fault.
     pub kind: String,
     /// The parameters that decide what the fault breaks, such as `api/in`.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -428,30 +430,23 @@ impl FaultRecord {
         self.in_effect.map_or(self.at, |(from, _)| from)
     }
 
-    fn kind_contains_any(&self, patterns: &[&str]) -> bool {
-        patterns.iter().any(|pattern| self.kind.contains(pattern))
+    /// Returns the fault's name in the catalogue, which is the same in all modes.
+    pub fn name(&self) -> &str {
+        catalogue::canonical_name(&self.kind)
     }
 
-    /// Returns whether the fault restarts the affected processes.
+    fn damage(&self) -> Damage {
+        catalogue::find(&self.kind).map_or(Damage::None, |info| info.damage)
+    }
+
+    /// Returns whether the fault may restart the affected processes.
     pub fn restarts_processes(&self) -> bool {
-        self.kind_contains_any(&[
-            "kill",
-            "crash",
-            "power",
-            "stop",
-            "restart",
-            "disk",
-            "wipe",
-            "upgrade",
-            "downgrade",
-            "replace",
-            "new-member",
-        ])
+        self.damage() != Damage::None
     }
 
     /// Returns whether the fault erases the affected disks, or their newest data.
     pub fn wipes_disks(&self) -> bool {
-        self.kind_contains_any(&["wipe", "replace", "empty", "new-member", "stale-data"])
+        self.damage() == Damage::DataLoss
     }
 }
 

@@ -15,7 +15,7 @@ use crate::check::store::revision_times::RevisionTimes;
 use crate::history::History;
 
 /// Faults that make a whole node unavailable.
-const NODE_FAILURE_FAULTS: &[&str] = &["node-freeze", "node-loss", "node-cut"];
+const NODE_FAILURE_FAULTS: &[&str] = &["node-freeze", "power-loss", "partition"];
 
 /// The recovery of one ReplicaSet or StatefulSet from one node failure.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -38,7 +38,9 @@ pub fn measure_recoveries(history: &History) -> Vec<Recovery> {
     ] {
         let sets = ObjectHistory::new(history, prefix);
         for failure in history.faults.iter().filter(|fault| {
-            fault.took_effect() && NODE_FAILURE_FAULTS.contains(&fault.kind.as_str())
+            fault.took_effect()
+                && !fault.nodes.is_empty()
+                && NODE_FAILURE_FAULTS.contains(&fault.name())
         }) {
             let from = times.revision_at(failure.at);
             let until = times.revision_at(history.heal_time(failure));

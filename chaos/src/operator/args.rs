@@ -20,7 +20,8 @@ pub struct OperatorArgs {
     #[arg(long, value_name = "FILE", default_value = "scenario.yaml")]
     pub(super) scenario: PathBuf,
 
-    /// The kinds of fault to try [default: all except error-429, error-503 and delay]
+    /// The faults to try (see `kontiki chaos explain`) [default: all except error-429, error-503
+    /// and api-delay]
     #[arg(
         long,
         value_name = "LIST",
@@ -29,7 +30,8 @@ pub struct OperatorArgs {
     )]
     pub(super) faults: Vec<FaultKind>,
 
-    /// Run once with this fault instead of searching, as in kill@1:create:pods:2. Can be repeated
+    /// Run once with this fault instead of searching, as in client-kill@1:create:pods:2. Can be
+    /// repeated
     #[arg(long, value_name = "KEY")]
     pub(super) fault: Vec<FaultKey>,
 
@@ -38,12 +40,12 @@ pub struct OperatorArgs {
     pub(super) all: bool,
 
     /// A step is complete when no object has changed for this long
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     #[arg(default_value_t = DEFAULT_SETTLE)]
     pub(super) settle: HumanDuration,
 
     /// How long the operator may take for a step, including its retries after a fault
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     #[arg(default_value_t = DEFAULT_TIMEOUT)]
     pub(super) timeout: HumanDuration,
 

@@ -12,37 +12,30 @@ use kontiki_experiment::duration::HumanDuration;
 use kontiki_experiment::fault::{Fault, VERBS, is_write};
 use kontiki_experiment::lease::{Call, ClientLease};
 
-/// The kinds, in the order in which the search tries them.
+use crate::catalogue;
+
+/// The faults of the [`catalogue`] that the search tries, in that order. `api-error` is there once
+/// for each status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum FaultKind {
-    /// The write is executed, and the operator gets 504 Timeout
     LostResponse,
-    /// The write is executed, and the operator is killed before it gets the response
-    Kill,
-    /// The operator is not running when the step happens
+    #[value(alias = "kill")]
+    ClientKill,
     Down,
-    /// Another client writes the object first, so a write with a resourceVersion gets 409 Conflict
     #[value(name = "error-409")]
     Error409,
-    /// The events of a watch arrive late
     WatchLag,
-    /// The watches miss the step's events, and end with 410 Gone
     WatchExpired,
-    /// The watches are closed just before the step
     WatchCut,
-    /// The request is rejected with 500 Internal Server Error
     #[value(name = "error-500")]
     Error500,
-    /// Lists with resourceVersion=0 return the state from before the step
     StaleList,
-    /// The request is rejected with 429 Too Many Requests
     #[value(name = "error-429")]
     Error429,
-    /// The request is rejected with 503 Service Unavailable
     #[value(name = "error-503")]
     Error503,
-    /// The request is executed late
-    Delay,
+    #[value(alias = "delay")]
+    ApiDelay,
 }
 
 impl FaultKind {
@@ -58,12 +51,12 @@ impl FaultKind {
         Some(match self {
             Self::Down => return None,
             Self::LostResponse => Fault::LostResponse {},
-            Self::Kill => Fault::ClientKill {},
+            Self::ClientKill => Fault::ClientKill {},
             Self::Error409 => Fault::ApiError { code: 409 },
             Self::Error429 => Fault::ApiError { code: 429 },
             Self::Error500 => Fault::ApiError { code: 500 },
             Self::Error503 => Fault::ApiError { code: 503 },
-            Self::Delay => Fault::ApiDelay { by },
+            Self::ApiDelay => Fault::ApiDelay { by },
             Self::WatchLag => Fault::WatchLag { by },
             Self::WatchExpired => Fault::WatchExpired { after: by },
             Self::WatchCut => Fault::WatchCut {},
@@ -141,11 +134,9 @@ impl FaultKey {
 
     /// Says in a sentence what happens to the operator.
     pub(super) fn explain(&self) -> String {
-        let value = self.kind.to_possible_value();
-        let effect = value.as_ref().and_then(|value| value.get_help());
-        let effect = effect.map(ToString::to_string).unwrap_or_default();
+        let effect = catalogue::find(&self.kind.to_string()).map_or("", |info| info.description);
         match &self.aim {
-            Aim::Everything => effect,
+            Aim::Everything => effect.to_owned(),
             Aim::Resource(resource) => format!("{effect} ({resource})"),
             Aim::Call {
                 verb,
@@ -170,6 +161,14 @@ impl fmt::Display for FaultKey {
                 number,
             } => write!(f, ":{verb}:{resource}:{number}"),
         }
+    }
+}
+
+/// `report.json` keeps the released names `kill` and `delay`.
+impl serde::Serialize for FaultKey {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let key = self.to_string();
+        serializer.serialize_str(key.trim_start_matches("client-").trim_start_matches("api-"))
     }
 }
 
@@ -283,9 +282,13 @@ pub(super) fn candidates(runs: [&[Vec<Call>]; 2], kinds: &[FaultKind]) -> Vec<Sc
                 }
                 // An operator lists when it starts, and the lag keeps its cache stale for a while.
                 FaultKind::StaleList if accepts_stale_lists => {
-                    schedules.extend(calls_for(FaultKind::Kill).into_iter().map(|aim| {
+                    schedules.extend(calls_for(FaultKind::ClientKill).into_iter().map(|aim| {
                         let lag = key(FaultKind::WatchLag, Aim::Everything);
-                        vec![key(FaultKind::Kill, aim), key(kind, Aim::Everything), lag]
+                        vec![
+                            key(FaultKind::ClientKill, aim),
+                            key(kind, Aim::Everything),
+                            lag,
+                        ]
                     }));
                 }
                 FaultKind::StaleList => {}
@@ -311,9 +314,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn kinds_match_the_catalogue_and_keep_their_released_names() {
+        let names = FaultKind::value_variants().iter().map(ToString::to_string);
+        catalogue::assert_mode_has(catalogue::Mode::Operator, names);
+        for text in ["kill@1:create:pods:1", "delay@1:get:pods:1"] {
+            assert_eq!(serde_json::json!(text.parse::<FaultKey>().unwrap()), text);
+        }
+    }
+
+    #[test]
     fn key_is_printed_as_it_is_parsed() {
         for text in [
-            "kill@0:patch:widgets.example.com/status:2",
+            "client-kill@0:patch:widgets.example.com/status:2",
             "watch-lag@1:pods",
             "down@3",
         ] {
@@ -369,8 +381,8 @@ mod tests {
             [
                 "lost-response@1:create:pods:1",
                 "lost-response@1:patch:pods:1",
-                "kill@1:create:pods:1",
-                "kill@1:patch:pods:1",
+                "client-kill@1:create:pods:1",
+                "client-kill@1:patch:pods:1",
                 "down@1",
                 "error-409@1:patch:pods:1",
                 "watch-lag@1:pods",

@@ -27,13 +27,13 @@ use self::args::OperatorArgs;
 use self::report::Report;
 use self::scenario::Scenario;
 use self::trial::Test;
-use crate::verdict::Verdict;
+use crate::verdict::CommandResult;
 
 /// Runs the test, and prints its findings.
 ///
 /// # Errors
 /// Fails if the scenario is invalid or does not work without faults.
-pub async fn run(args: &OperatorArgs) -> Result<Verdict> {
+pub async fn run(args: &OperatorArgs) -> Result<CommandResult> {
     let scenario = Scenario::load(&args.scenario)?;
     check_args(args, &scenario)?;
     if let Some(dir) = &args.out {
@@ -58,7 +58,7 @@ pub async fn run(args: &OperatorArgs) -> Result<Verdict> {
         report.write(dir)?;
     }
     println!("{}", report.summary());
-    Ok(report.verdict())
+    report.to_result()
 }
 
 fn check_args(args: &OperatorArgs, scenario: &Scenario) -> Result<()> {

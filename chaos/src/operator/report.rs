@@ -1,15 +1,16 @@
 //! The results of an operator test: on the terminal, as JSON and as JUnit XML.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use kontiki_experiment::lease::Call;
 use serde::Serialize;
 
+use super::fault::Schedule;
 use super::reference::{Symptom, SymptomKind};
-use crate::report::files::escape_xml;
-use crate::verdict::Verdict;
+use crate::report::junit::{self, Status};
+use crate::verdict::{CommandResult, Verdict};
 
 const MAX_PRINTED_SYMPTOMS: usize = 8;
 const MAX_PRINTED_CALLS: usize = 12;
@@ -33,7 +34,7 @@ pub(super) struct Report {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Case {
-    pub(super) faults: Vec<String>,
+    pub(super) faults: Schedule,
     /// Whether a fault took effect. An operator need not make the same calls in every run.
     pub(super) is_hit: bool,
     pub(super) seconds: f64,
@@ -134,7 +135,24 @@ impl Case {
         if self.faults.is_empty() {
             "no faults".to_owned()
         } else {
-            self.faults.join(" + ")
+            let keys: Vec<_> = self.faults.iter().map(ToString::to_string).collect();
+            keys.join(" + ")
+        }
+    }
+
+    fn to_junit(&self) -> junit::Case {
+        let status = match &self.finding {
+            Some(finding) => Status::Failed {
+                message: (finding.symptoms.first()).map_or_else(String::new, ToString::to_string),
+                details: finding.to_string(),
+            },
+            None if self.is_hit => Status::Passed,
+            None => Status::Skipped("the operator did not make this call".into()),
+        };
+        junit::Case {
+            name: self.name(),
+            seconds: Some(self.seconds),
+            status,
         }
     }
 
@@ -193,44 +211,25 @@ impl Report {
         }
     }
 
-    fn render_junit(&self) -> Result<String, fmt::Error> {
-        let mut xml = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
-        writeln!(
-            xml,
-            r#"<testsuite name="kontiki chaos operator" tests="{}" failures="{}" skipped="{}">"#,
-            self.cases.len(),
-            self.count("FAILED"),
-            self.count("not hit")
-        )?;
-        for case in &self.cases {
-            let name = escape_xml(&case.name());
-            write!(
-                xml,
-                r#"  <testcase classname="operator" name="{name}" time="{:.1}">"#,
-                case.seconds
-            )?;
-            if let Some(finding) = &case.finding {
-                let first = finding
-                    .symptoms
-                    .first()
-                    .map(ToString::to_string)
-                    .unwrap_or_default();
-                let [message, text] = [first, finding.to_string()].map(|text| escape_xml(&text));
-                write!(xml, r#"<failure message="{message}">{text}</failure>"#)?;
-            } else if !case.is_hit {
-                xml.push_str(r#"<skipped message="the operator did not make this call"/>"#);
-            }
-            xml.push_str("</testcase>\n");
-        }
-        Ok(xml + "</testsuite>\n")
+    fn render_junit(&self) -> String {
+        let suite = junit::Suite {
+            name: "kontiki chaos operator".into(),
+            class: "operator",
+            seconds: None,
+            cases: self.cases.iter().map(Case::to_junit).collect(),
+        };
+        suite.to_string()
+    }
+
+    pub(super) fn to_result(&self) -> Result<CommandResult> {
+        Ok(self.verdict().with(serde_json::to_value(self)?))
     }
 
     pub(super) fn write(&self, dir: &Path) -> Result<()> {
-        let mut json = serde_json::to_value(self)?;
-        json["verdict"] = self.verdict().label().to_lowercase().into();
+        let json = self.to_result()?.json;
         for (name, text) in [
             ("report.json", format!("{json:#}\n")),
-            ("junit.xml", self.render_junit()?),
+            ("junit.xml", self.render_junit()),
         ] {
             let path = dir.join(name);
             std::fs::write(&path, text)

@@ -239,7 +239,7 @@ async fn examine(
         return Ok(None);
     };
     let mut case = Case {
-        faults: schedule.iter().map(ToString::to_string).collect(),
+        faults: schedule.to_vec(),
         is_hit: !outcome.hits.is_empty(),
         seconds: start.elapsed().as_secs_f64(),
         finding: None,

@@ -339,7 +339,7 @@ impl<'a> Trial<'a> {
                 self.outcome.hits.push(fault.key.clone());
                 self.last_activity = Instant::now();
             }
-            if status.hits > 0 && fault.key.kind == FaultKind::Kill {
+            if status.hits > 0 && fault.key.kind == FaultKind::ClientKill {
                 self.operator.kill().await?;
                 update_on_servers(&self.client, &id, None).await?;
                 self.restart_operator_after(Duration::ZERO).await?;

@@ -14,6 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use super::fault::Fault;
 use super::{Plan, PlanError};
 
 const OWN_KEYS: [&str; 3] = ["images", "manifests", "probes"];
@@ -77,7 +78,7 @@ impl From<FieldError> for PlanError {
 
 fn is_application_entry(entry: &Value) -> bool {
     let mut names = entry["fault"].as_object().into_iter().flat_map(Map::keys);
-    names.any(|name| fault::find(name).is_some())
+    names.any(|name| fault::find(name).is_some() && Fault::from_name(name).is_none())
         || ["pods", "client"]
             .iter()
             .any(|key| entry["where"].get(key).is_some())
@@ -238,6 +239,12 @@ schedule:
         assert!(plan.has_real_containers());
         assert_eq!(plan.workload.kv.clients, 0);
         assert_eq!(Plan::parse(&plan.to_yaml()).unwrap(), plan);
+    }
+
+    #[test]
+    fn fault_has_the_same_name_for_pods_and_for_machines() {
+        let renamed = Plan::parse(&PLAN.replace("pod-", "")).unwrap();
+        assert_eq!(renamed, Plan::parse(PLAN).unwrap());
     }
 
     #[test]

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::entries::{one_shot_entry, partition, periodic_entry};
-use super::fault::table::FAULTS;
-use super::fault::{Direction, Fault, Plane, Port, Shape, TargetKind};
+use super::fault::{Direction, Fault, Plane, Port, Shape};
 use super::{
     Budget, Deployment, DurationRange, Entry, HumanDuration, KvLoad, Mode, Plan, Target, Topology,
     When, Workload, matrix, soak, tenants,
 };
+use crate::catalogue::{self, MACHINE_FAULTS, TargetKind};
 
 /// The interval between the starts of consecutive faults in the plans `all` and `families`.
 const FAULT_INTERVAL: Duration = Duration::from_secs(12);
@@ -44,7 +44,7 @@ const CHECKS_BROKEN_BY_LYING_FSYNC: &[&str] = &[
 ];
 
 /// Names and descriptions of the plans that are not named after a fault.
-const SCENARIOS: &[(&str, &str)] = &[
+pub const SCENARIOS: &[(&str, &str)] = &[
     ("calm", "no faults; a baseline for comparison"),
     (
         "leader-kill",
@@ -140,7 +140,7 @@ pub fn names() -> Vec<&'static str> {
     SCENARIOS
         .iter()
         .map(|(name, _)| *name)
-        .chain(FAULTS.iter().map(|info| info.name))
+        .chain(MACHINE_FAULTS.iter().map(|info| info.name))
         .collect()
 }
 
@@ -151,7 +151,7 @@ pub fn description(name: &str) -> Option<&'static str> {
         .find(|(scenario, _)| *scenario == name)
         .map(|(_, about)| *about);
     scenario.or_else(|| {
-        FAULTS
+        MACHINE_FAULTS
             .iter()
             .find(|info| info.name == name)
             .map(|info| info.description)
@@ -484,9 +484,9 @@ fn all_fault_entries() -> Vec<Entry> {
         target,
         ..default_entry(fault)
     });
-    let others = FAULTS
+    let others = MACHINE_FAULTS
         .iter()
-        .filter(|info| info.name != "partition" && info.sim.is_supported())
+        .filter(|info| info.name != "partition" && info.supports(catalogue::Mode::Sim))
         .filter_map(|info| Fault::from_name(info.name));
     let others = others
         .filter(|fault| !fault.violates_fault_model() && !fault.leaves_server_sick())

@@ -1,6 +1,6 @@
 //! Chaos plans: the topology, workload, fault schedule and expectations of a run.
 //!
-//! A plan comes from a YAML file, from the built-in plans ([`builtin`]), or from a seed ([`seed`]).
+//! A plan comes from a YAML file, or from the built-in plans ([`builtin`]).
 //! It runs on real processes, and in the simulation if that supports its faults
 //! ([`crate::sim::schedule::from_plan`]). `kontiki chaos schema` prints the JSON schema of plan
 //! files. [`fault`] defines the faults on machines, and [`application`] the parts of a plan that
@@ -34,7 +34,6 @@ mod entries;
 pub mod fault;
 pub mod matrix;
 pub mod schedule;
-pub mod seed;
 pub mod soak;
 mod tenants;
 mod validate;
@@ -49,6 +48,7 @@ use serde::{Deserialize, Serialize};
 
 use self::application::Application;
 use self::fault::Fault;
+use crate::catalogue::MACHINE_FAULTS;
 
 /// The complete specification of a chaos run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -458,7 +458,7 @@ fn default_fault_duration() -> DurationRange {
 
 fn fault_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let with_parameters = generator.subschema_for::<Fault>();
-    let names: Vec<&str> = fault::table::FAULTS.iter().map(|info| info.name).collect();
+    let names: Vec<&str> = MACHINE_FAULTS.iter().map(|info| info.name).collect();
     schemars::json_schema!({ "anyOf": [{ "type": "string", "enum": names }, with_parameters] })
 }
 

@@ -1,4 +1,4 @@
-//! Tests for parsing, validating, generating and scheduling plans.
+//! Tests for parsing, validating and scheduling plans.
 
 use std::time::Duration;
 
@@ -161,28 +161,6 @@ fn builtin_plans_are_valid_and_round_trip() {
 }
 
 #[test]
-fn seeded_plans_are_valid_and_round_trip() {
-    let mut with_faults = 0;
-    for seed in 0..500 {
-        let plan = Plan::from_seed(seed, |_| true);
-        plan.validate()
-            .unwrap_or_else(|e| panic!("seed {seed}: {e}\n{}", plan.to_yaml()));
-        let reparsed = Plan::parse(&plan.to_yaml()).unwrap();
-        assert_eq!(reparsed.schedule, plan.schedule, "seed {seed}");
-        assert_eq!(plan, Plan::from_seed(seed, |_| true));
-        with_faults += usize::from(!plan.schedule.is_empty());
-    }
-    assert!(with_faults > 450, "{with_faults}");
-    let crash_only = Plan::from_seed(3, |info| info.name == "crash");
-    assert!(
-        crash_only
-            .schedule
-            .iter()
-            .all(|entry| entry.fault.name() == "crash")
-    );
-}
-
-#[test]
 fn injections_are_deterministic_and_independent_per_entry() {
     let two_entries = "name: x\nschedule:\n  - {when: {every: 3s..5s}, fault: crash, for: \
         1s..2s}\n  - {when: {every: 7s..9s}, fault: pause}\n";
@@ -215,9 +193,9 @@ fn injections_are_deterministic_and_independent_per_entry() {
 #[test]
 fn schema_lists_every_fault_and_rejects_unknown_fields() {
     let schema = Plan::schema().to_string();
-    for info in super::fault::table::FAULTS {
+    for info in MACHINE_FAULTS {
         assert!(
-            schema.contains(&format!("\"{}\"", info.name)),
+            schema.contains(&format!("\"{}\"", info.name)) && schema.contains(info.description),
             "{}",
             info.name
         );

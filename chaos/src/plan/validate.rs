@@ -1,7 +1,8 @@
 //! Plan validation beyond what the types enforce. Every error names the invalid field.
 
-use super::fault::{Dependency, Fault, Shape, TargetKind, Unsynced};
+use super::fault::{Dependency, Fault, Shape, Unsynced};
 use super::{Entry, Mode, Plan, PlanError, Target, When};
+use crate::catalogue::TargetKind;
 use crate::check::CHECKS;
 
 const MAX_RUN_DURATION: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
@@ -359,6 +360,8 @@ impl Plan {
             TargetKind::Server => "a server",
             TargetKind::Node => "a node, such as any-node or {node: 1}",
             TargetKind::Cluster => "the cluster",
+            TargetKind::Pods => "pods",
+            TargetKind::Client => "a client",
         };
         require(
             is_compatible,

@@ -15,11 +15,11 @@ pub struct RealArgs {
     pub plan: Option<String>,
 
     /// How long to inject faults, such as 60s or 10m [default: from the plan]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub duration: Option<HumanDuration>,
 
     /// Interval between repeating faults [default: from the plan]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub every: Option<HumanDuration>,
 
     /// Number of store clients [default: from the plan]
@@ -133,11 +133,14 @@ impl RealArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Allow {
     /// Delete pods of the harness's own Deployment
-    DeletePods,
+    #[value(alias = "delete-pods")]
+    PodDelete,
     /// Cordon a node temporarily and evict the harness's own pods from it
-    Drain,
+    #[value(alias = "drain")]
+    NodeDrain,
     /// Pause node agents that run on this machine temporarily (SIGSTOP)
-    StopAgents,
+    #[value(alias = "stop-agents")]
+    AgentPause,
 }
 
 /// Inject one fault repeatedly and print a table of its impact
@@ -201,16 +204,16 @@ pub struct MatrixArgs {
     pub program: Option<PathBuf>,
 }
 
-/// Parses a positive duration. A number without a unit means seconds.
+/// Parses a positive duration in whole milliseconds, which is the resolution of plans.
 pub(crate) fn parse_duration(text: &str) -> anyhow::Result<HumanDuration> {
-    let with_unit = if text.chars().all(|c| c.is_ascii_digit()) {
-        format!("{text}s")
-    } else {
-        text.to_owned()
-    };
-    let duration: HumanDuration = with_unit.parse()?;
-    anyhow::ensure!(!duration.0.is_zero(), "the duration must be greater than 0");
-    Ok(duration)
+    let duration = kontiki_machinery::duration_flags::parse_duration(text)?;
+    anyhow::ensure!(!duration.is_zero(), "the duration must be greater than 0");
+    let rounded = HumanDuration::millis(duration.as_millis().try_into()?);
+    anyhow::ensure!(
+        rounded.0 == duration,
+        "the duration must be a whole number of milliseconds"
+    );
+    Ok(rounded)
 }
 
 #[cfg(test)]
@@ -230,6 +233,16 @@ pub(super) mod tests {
         TestCli::try_parse_from(shlex::split(line).unwrap())
             .unwrap()
             .args
+    }
+
+    #[test]
+    fn allowed_faults_match_the_catalogue() {
+        let values = Allow::value_variants()
+            .iter()
+            .filter_map(Allow::to_possible_value);
+        let values: Vec<_> = values.collect();
+        let names = values.iter().flat_map(|value| value.get_name_and_aliases());
+        crate::catalogue::assert_mode_has(crate::catalogue::Mode::External, names);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::measure::impact;
 use crate::measure::impact::{FaultImpact, ImpactSummary};
 use crate::plan::fault::Fault;
 use crate::plan::{HumanDuration, Plan, builtin};
-use crate::verdict::Verdict;
+use crate::verdict::CommandResult;
 
 /// The content of the `--json` file.
 #[derive(Serialize)]
@@ -46,7 +46,7 @@ fn build_plan(args: &BenchArgs) -> Result<Plan> {
 ///
 /// # Errors
 /// Fails if the run could not be carried out.
-pub async fn run(args: &BenchArgs, config: &HarnessConfig) -> Result<Verdict> {
+pub async fn run(args: &BenchArgs, config: &HarnessConfig) -> Result<CommandResult> {
     let plan = build_plan(args)?;
     super::check_binary("--program", args.program.as_deref())?;
     let config = &HarnessConfig {
@@ -71,5 +71,7 @@ pub async fn run(args: &BenchArgs, config: &HarnessConfig) -> Result<Verdict> {
         std::fs::write(path, serde_json::to_vec_pretty(&report)?)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    Ok(verdict)
+    Ok(outcome
+        .findings
+        .to_result(&outcome.history, &outcome.impacts))
 }

@@ -15,9 +15,10 @@ use super::net::{self, CLIENTS_NETNS, Net, packet_delay};
 use super::system::native;
 use super::system::native::ClockPage;
 use super::system::run_scope::RunScope;
+use crate::catalogue::{FaultInfo, MACHINE_FAULTS, Mode, Prerequisite};
 use crate::plan::fault::Unsynced;
-use crate::plan::fault::table::{FAULTS, Prerequisite, Support};
 use crate::plan::{self, PlanRng};
+use crate::verdict::{CommandResult, Verdict};
 
 /// All prerequisites that a fault can have.
 const PREREQUISITES: &[Prerequisite] = &[
@@ -28,12 +29,12 @@ const PREREQUISITES: &[Prerequisite] = &[
     Prerequisite::Compiler,
 ];
 
-/// Tries every prerequisite and prints the results, with the reason for each failure. Returns
-/// whether all of them work.
+/// Tries every prerequisite and prints the results, with the reason for each failure.
+/// The command passes if all of them work.
 ///
 /// # Errors
 /// Fails if the run directory cannot be created, or if cleanup is incomplete.
-pub async fn run() -> Result<bool> {
+pub async fn run() -> Result<CommandResult> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     tokio::task::spawn_blocking(move || {
         let scope = RunScope::new(env.random_u64())?;
@@ -42,41 +43,64 @@ pub async fn run() -> Result<bool> {
             .map(|prerequisite| (*prerequisite, try_prerequisite(*prerequisite, &scope)))
             .collect();
         let removed = scope.remove(false);
-        print_results(&outcomes);
+        let prerequisites: Vec<_> = outcomes.iter().map(Row::of_prerequisite).collect();
+        let faults: Vec<_> = MACHINE_FAULTS
+            .iter()
+            .map(|info| Row::of_fault(info, &outcomes))
+            .collect();
+        println!("{}", table("PREREQUISITE", &prerequisites));
+        print!("{}", table("FAULT", &faults));
         removed.context("cleanup is incomplete")?;
-        Ok(outcomes.iter().all(|(_, outcome)| outcome.is_ok()))
+        let verdict = if prerequisites.iter().all(|row| row.works) {
+            Verdict::Pass
+        } else {
+            Verdict::Invalid
+        };
+        Ok(verdict.with(serde_json::json!({ "prerequisites": prerequisites, "faults": faults })))
     })
     .await?
 }
 
-fn print_results(outcomes: &[(Prerequisite, Result<String>)]) {
-    println!("prerequisites (each tested just now on this machine)");
-    for (prerequisite, outcome) in outcomes {
-        match outcome {
-            Ok(proof) => println!("  works  {}: {proof}", prerequisite.description()),
-            Err(reason) => println!("  no     {}: {reason}", prerequisite.description()),
+#[derive(serde::Serialize)]
+struct Row {
+    name: &'static str,
+    works: bool,
+    detail: String,
+}
+
+impl Row {
+    fn of_prerequisite((prerequisite, outcome): &(Prerequisite, Result<String>)) -> Self {
+        Self {
+            name: prerequisite.description(),
+            works: outcome.is_ok(),
+            detail: outcome
+                .as_ref()
+                .map_or_else(|error| format!("{error:#}"), Clone::clone),
         }
     }
-    println!("faults in real-process mode");
-    for info in FAULTS {
-        let missing: Vec<&str> = info
-            .prerequisites
+
+    fn of_fault(info: &FaultInfo, outcomes: &[(Prerequisite, Result<String>)]) -> Self {
+        let mut obstacles: Vec<String> = outcomes
             .iter()
-            .filter(|n| {
-                outcomes
-                    .iter()
-                    .any(|(prerequisite, o)| prerequisite == *n && o.is_err())
-            })
-            .map(|n| n.description())
+            .filter(|(needed, outcome)| outcome.is_err() && info.prerequisites.contains(needed))
+            .map(|(needed, _)| format!("needs {}", needed.description()))
             .collect();
-        match (info.real, missing.is_empty()) {
-            (Support::Unsupported(reason), _) => println!("  sim    {:<16} {reason}", info.name),
-            (Support::Supported, true) => println!("  works  {}", info.name),
-            (Support::Supported, false) => {
-                println!("  no     {:<16} needs {}", info.name, missing.join("; "))
-            }
+        if !info.supports(Mode::Real) {
+            obstacles.push(format!("simulation only: {}", info.limitation));
+        }
+        Self {
+            name: info.name,
+            works: obstacles.is_empty(),
+            detail: obstacles.join("; "),
         }
     }
+}
+
+fn table(title: &str, rows: &[Row]) -> String {
+    let cells = rows
+        .iter()
+        .map(|row| [if row.works { "yes" } else { "no" }, row.name, &row.detail]);
+    kontiki_cluster::cli::format_table(["WORKS", title, "DETAIL"], cells)
 }
 
 fn try_prerequisite(prerequisite: Prerequisite, scope: &RunScope) -> Result<String> {

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use kontiki_local::host::tool;
 use regex::Regex;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::args::MatrixArgs;
 use super::{Interrupted, RunOptions, RunOutcome};
@@ -17,7 +18,7 @@ use crate::check::Violation;
 use crate::history::{FaultOutcome, FaultRecord};
 use crate::measure::service::{self, ServiceImpact, format_seconds};
 use crate::plan::{Entry, matrix};
-use crate::verdict::Verdict;
+use crate::verdict::{CommandResult, Verdict};
 
 /// The file in the output directory that has one line for each finished cell.
 const RESULTS_FILE: &str = "cells.jsonl";
@@ -40,11 +41,13 @@ struct CellResult {
 ///
 /// # Errors
 /// Fails without root, if a pattern selects no cell, if the results cannot be written, or after Ctrl-C.
-pub async fn run(args: &MatrixArgs, config: &HarnessConfig) -> Result<Verdict> {
+pub async fn run(args: &MatrixArgs, config: &HarnessConfig) -> Result<CommandResult> {
     let mut cells = select_cells(&args.cells)?;
     if args.list {
         cells.iter().for_each(|cell| println!("{}", cell.id));
-        return Ok(Verdict::Pass);
+        let cells: Vec<_> = cells.iter().map(|c| json!({ "cell": c.id })).collect();
+        let json = json!({ "cells": cells });
+        return Ok(CommandResult { exit_code: 0, json });
     }
     super::check_binary("--program", args.program.as_deref())?;
     ensure!(
@@ -83,7 +86,9 @@ pub async fn run(args: &MatrixArgs, config: &HarnessConfig) -> Result<Verdict> {
         args.out.display()
     );
     let worst = results.iter().map(|result| result.verdict).max();
-    Ok(worst.unwrap_or(Verdict::Vacuous))
+    Ok(worst
+        .unwrap_or(Verdict::Vacuous)
+        .with(json!({ "cells": results })))
 }
 
 /// Returns the cells that match one of `patterns`, or all cells if there is none.

@@ -53,7 +53,7 @@ use crate::measure::impact;
 use crate::measure::impact::FaultImpact;
 use crate::plan::fault::Fault;
 use crate::plan::{HumanDuration, Plan};
-use crate::verdict::{Findings, Verdict};
+use crate::verdict::{CommandResult, Findings};
 use crate::{HarnessConfig, check};
 
 /// How long faults are injected at most while a user's command runs, unless `--duration` is given.
@@ -155,13 +155,15 @@ fn check_binary(flag: &str, path: Option<&std::path::Path>) -> Result<()> {
     }
 }
 
-/// Runs `kontiki chaos real` and returns the exit code.
+/// Runs `kontiki chaos real`.
 ///
 /// # Errors
 /// Fails if the run could not be carried out.
-pub async fn run(args: &RealArgs, config: &HarnessConfig) -> Result<u8> {
+pub async fn run(args: &RealArgs, config: &HarnessConfig) -> Result<CommandResult> {
     if let Some(kubeconfig) = &args.target {
-        return target::run(args, kubeconfig).await.map(Verdict::exit_code);
+        return target::run(args, kubeconfig)
+            .await
+            .map(|verdict| verdict.with(serde_json::json!({})));
     }
     let plan = build_plan(args)?;
     check_binary("--program", args.program.as_deref())?;
@@ -182,7 +184,9 @@ pub async fn run(args: &RealArgs, config: &HarnessConfig) -> Result<u8> {
     outcome
         .findings
         .print(&plan, &outcome.history, &outcome.impacts);
-    Ok(outcome.findings.exit_code())
+    Ok(outcome
+        .findings
+        .to_result(&outcome.history, &outcome.impacts))
 }
 
 /// Removes the leftovers of runs whose harness has died, and prints what was removed. Returns

@@ -133,7 +133,9 @@ pub struct MemberTimeline {
 /// A fault and its impact.
 #[derive(Clone, Debug, Serialize)]
 pub struct FaultRow {
-    /// The name of the fault.
+    /// The fault's name in the catalogue.
+    pub name: String,
+    /// The name or alias that the history has.
     pub kind: String,
     /// When the fault was injected.
     pub from: f64,
@@ -472,6 +474,7 @@ fn fault_rows(history: &History, impacts: &[FaultImpact]) -> Vec<FaultRow> {
                 .find(|impact| impact.fault_id == fault.id)
                 .map(|impact| impact.write_gap);
             FaultRow {
+                name: fault.name().to_owned(),
                 kind: fault.kind.clone(),
                 from: to_millis(fault.at),
                 to: to_millis(healed_at),

@@ -1,10 +1,10 @@
 //! Writes the report files: a self-contained HTML page, JSON, and JUnit XML for CI systems.
 
-use std::fmt::Write as _;
 use std::io;
 use std::path::Path;
 
 use super::data::{COVERAGE_CHECK, CheckRow, ReportData};
+use super::junit::{Case, Status, Suite};
 use crate::check::{Outcome, run_checks};
 use crate::history::History;
 
@@ -55,97 +55,36 @@ pub fn render_html(data: &ReportData) -> String {
     HTML_TEMPLATE.replacen(DATA_PLACEHOLDER, &json, 1)
 }
 
-pub(crate) fn escape_xml(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '&' => out.push_str("&amp;"),
-            '<' => out.push_str("&lt;"),
-            '>' => out.push_str("&gt;"),
-            '"' => out.push_str("&quot;"),
-            '\t' | '\n' => out.push(c),
-            // XML 1.0 cannot represent other control characters.
-            c if c.is_control() => out.push('\u{fffd}'),
-            c => out.push(c),
-        }
-    }
-    out
-}
-
 /// Renders the JUnit report. A failed check is a failure, and a vacuous check is skipped. A run
 /// that proves too little fails the test case `coverage`.
 pub fn render_junit(data: &ReportData) -> String {
-    let status = |check: &CheckRow| {
-        if check.name == COVERAGE_CHECK && !data.incomplete.is_empty() {
-            "fail"
-        } else {
-            check.verdict
-        }
-    };
-    let failures = data
-        .checks
-        .iter()
-        .filter(|check| status(check) == "fail")
-        .count();
-    let skipped = data
-        .checks
-        .iter()
-        .filter(|check| matches!(status(check), "vacuous" | "none"))
-        .count();
-    let name = format!(
-        "chaos {} {} seed {}",
-        data.header.mode, data.header.plan, data.header.seed
-    );
-    let mut out = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
-    let append = |out: &mut String, line: std::fmt::Arguments<'_>| {
-        out.write_fmt(line)
-            .expect("writing to a String cannot fail")
-    };
-    append(
-        &mut out,
-        format_args!(
-            "<testsuite name=\"{}\" tests=\"{}\" failures=\"{failures}\" skipped=\"{skipped}\" \
-             time=\"{:.3}\">\n",
-            escape_xml(name.trim()),
-            data.checks.len(),
-            data.length / 1_000.0
-        ),
-    );
-    for check in &data.checks {
-        append(
-            &mut out,
-            format_args!(
-                "  <testcase classname=\"chaos\" name=\"{}\">",
-                escape_xml(&check.name)
-            ),
-        );
-        match status(check) {
-            "fail" => {
-                let first = check
-                    .violations
-                    .first()
-                    .map_or_else(|| check.reason.clone(), ToString::to_string);
-                let violations: Vec<String> =
-                    check.violations.iter().map(ToString::to_string).collect();
-                append(
-                    &mut out,
-                    format_args!(
-                        "<failure message=\"{}\">{}</failure>",
-                        escape_xml(&first),
-                        escape_xml(&violations.join("\n"))
-                    ),
-                );
+    let case = |check: &CheckRow| {
+        let lacks_coverage = check.name == COVERAGE_CHECK && !data.incomplete.is_empty();
+        let status = if check.verdict == "fail" || lacks_coverage {
+            let violations: Vec<_> = check.violations.iter().map(ToString::to_string).collect();
+            Status::Failed {
+                message: violations.first().unwrap_or(&check.reason).clone(),
+                details: violations.join("\n"),
             }
-            "vacuous" | "none" => append(
-                &mut out,
-                format_args!("<skipped message=\"{}\"/>", escape_xml(&check.reason)),
-            ),
-            _ => {}
+        } else if matches!(check.verdict, "vacuous" | "none") {
+            Status::Skipped(check.reason.clone())
+        } else {
+            Status::Passed
+        };
+        Case {
+            name: check.name.to_string(),
+            seconds: None,
+            status,
         }
-        out.push_str("</testcase>\n");
-    }
-    out.push_str("</testsuite>\n");
-    out
+    };
+    let header = &data.header;
+    let suite = Suite {
+        name: format!("chaos {} {} seed {}", header.mode, header.plan, header.seed),
+        class: "chaos",
+        seconds: Some(data.length / 1_000.0),
+        cases: data.checks.iter().map(case).collect(),
+    };
+    suite.to_string()
 }
 
 #[cfg(test)]

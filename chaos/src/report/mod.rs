@@ -5,5 +5,6 @@
 
 pub mod data;
 pub mod files;
+pub(crate) mod junit;
 pub mod lanes;
 pub mod usage;

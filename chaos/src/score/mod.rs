@@ -20,6 +20,7 @@ use serde::Serialize;
 
 use crate::mutants::{CATALOGUE, Mutant, Needs, find};
 use crate::plan::HumanDuration;
+use crate::real::args::parse_duration;
 use crate::sim::cli::{plan_replay_command, replay_command};
 use crate::sim::schedule::scenario::Scenario;
 
@@ -31,7 +32,7 @@ pub struct ScoreArgs {
     pub only: Vec<String>,
 
     /// CPU time budget per mutant. A mutant that is not caught within it has survived
-    #[arg(long, value_name = "TIME", default_value = "40s")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "40s")]
     pub budget: HumanDuration,
 
     /// Maximum number of seeds per mutant
@@ -47,7 +48,7 @@ pub struct ScoreArgs {
     pub from: u64,
 
     /// Simulated duration of fault injection in each run
-    #[arg(long, value_name = "TIME", default_value = "20s")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "20s")]
     pub time: HumanDuration,
 
     /// Number of nodes in the simulated clusters that test control-plane mutants

@@ -1,13 +1,14 @@
 //! Runs `kontiki chaos score` on the simulation, and on cells of the matrix.
 
 use super::ScoreArgs;
+use crate::verdict::CommandResult;
 
 /// Stands in for `kontiki chaos score` in builds without the `mutants` feature.
 ///
 /// # Errors
 /// Always fails, with instructions for building with mutants.
 #[cfg(not(feature = "mutants"))]
-pub fn run(_: &ScoreArgs, _: &str) -> anyhow::Result<bool> {
+pub fn run(_: &ScoreArgs, _: &str) -> anyhow::Result<CommandResult> {
     anyhow::bail!(
         "this build contains no mutants (release builds never do). Build with mutants in a \
          separate target directory:\n  cargo run --release --features mutants --target-dir \
@@ -28,7 +29,7 @@ mod with_mutants {
     use nix::sys::resource::{UsageWho, getrusage};
     use nix::sys::time::TimeValLike as _;
 
-    use super::ScoreArgs;
+    use super::{CommandResult, ScoreArgs};
     use crate::history::{Header, History};
     use crate::mutants::{CATALOGUE, MUTANT_ENV_VAR, Mutant, Needs};
     use crate::plan::Plan;
@@ -40,6 +41,7 @@ mod with_mutants {
     use crate::sim::cli::schedule_for_seed;
     use crate::sim::run::run as simulate;
     use crate::sim::schedule::Schedule;
+    use crate::verdict::Verdict;
 
     /// Runs mutation trials as simulations.
     struct SimRunner<'a> {
@@ -131,13 +133,13 @@ mod with_mutants {
         }
     }
 
-    /// Runs `kontiki chaos score`, and returns whether all mutants were caught. `version` is
+    /// Runs `kontiki chaos score`, which passes if all mutants were caught. `version` is
     /// recorded in saved histories.
     ///
     /// # Errors
     /// Fails if a control run without a mutant reports a violation, or if the result cannot be
     /// written.
-    pub fn run(args: &ScoreArgs, version: &str) -> Result<bool> {
+    pub fn run(args: &ScoreArgs, version: &str) -> Result<CommandResult> {
         let mut runner = SimRunner {
             fault_duration: args.time.0,
             version,
@@ -166,7 +168,12 @@ mod with_mutants {
             std::fs::write(path, serde_json::to_vec_pretty(&score)?)
                 .with_context(|| format!("cannot write {}", path.display()))?;
         }
-        Ok(caught == total)
+        let verdict = if caught == total {
+            Verdict::Pass
+        } else {
+            Verdict::Violation
+        };
+        Ok(verdict.with(serde_json::to_value(&score)?))
     }
 }
 #[cfg(all(test, feature = "mutants"))]
@@ -189,8 +196,9 @@ mod tests {
         let cli_args = std::env::var("KONTIKI_SCORE").unwrap_or_default();
         let cli_args =
             TestCli::parse_from(std::iter::once("score").chain(cli_args.split_whitespace()));
-        assert!(
-            run(&cli_args.args, "test").unwrap(),
+        assert_eq!(
+            run(&cli_args.args, "test").unwrap().exit_code,
+            0,
             "some mutants survived"
         );
     }

@@ -27,7 +27,7 @@ fn restores_equal_the_record_despite_wrong_clocks_partitions_and_outages() {
         };
         let counts = ["restores", "refused restores"].map(|name| outcome.ops[name]);
         println!("seed {seed}: {counts:?} restored and refused");
-        let faults = ["wall-jump", "partition", "backup-outage"];
+        let faults = ["clock-jump", "partition", "backup-outage"];
         if faults.into_iter().all(|kind| injected(kind) > 0) {
             compared += counts[0];
             refused += counts[1];

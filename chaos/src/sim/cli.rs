@@ -11,9 +11,11 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use kontiki_base::env::Env as _;
+use kontiki_cluster::cli::format_table;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::env::SystemEnv;
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 
 use super::nemesis::FaultCounts;
 use super::run::{Outcome, run};
@@ -25,7 +27,7 @@ use crate::measure::recovery::Recovery;
 use crate::measure::{impact, recovery};
 use crate::plan::{HumanDuration, Plan};
 use crate::report::files;
-use crate::verdict::Verdict;
+use crate::verdict::{CommandResult, Verdict};
 
 /// Arguments of `kontiki chaos sim`.
 #[derive(Clone, Debug, Args)]
@@ -179,10 +181,14 @@ impl Totals {
     }
 
     fn print(&self, wall: Duration, cpu: Duration) {
-        println!("faults                injected    skipped");
-        for (kind, (injected, skipped)) in &self.faults {
-            println!("  {kind:<18} {injected:>9}  {skipped:>9}");
-        }
+        let rows = self.faults.iter().map(|(name, (injected, skipped))| {
+            [
+                (*name).to_owned(),
+                injected.to_string(),
+                skipped.to_string(),
+            ]
+        });
+        println!("{}", format_table(["FAULT", "INJECTED", "SKIPPED"], rows));
         let ops: Vec<String> = self
             .ops
             .iter()
@@ -252,6 +258,20 @@ impl Totals {
         println!("verdict: {} of {} runs passed", self.passed(), self.runs);
     }
 
+    fn to_json(&self) -> Value {
+        json!({
+            "runs": self.runs,
+            "passed": self.passed(),
+            "vacuous": self.vacuous,
+            "failed": self.failed,
+            "faults": counts_to_json(&self.faults),
+            "operations": self.ops,
+            "checks": self.checks,
+            "impact": impact::summarize(&self.fault_impacts),
+            "recoveries": self.recoveries,
+        })
+    }
+
     fn passed(&self) -> u64 {
         self.runs - self.failed.len() as u64 - self.vacuous
     }
@@ -267,6 +287,13 @@ impl Totals {
             Verdict::Pass
         }
     }
+}
+
+fn counts_to_json(counts: &FaultCounts) -> Value {
+    let entries = counts.iter().map(|(name, (injected, skipped))| {
+        (*name, json!({ "injected": injected, "skipped": skipped }))
+    });
+    entries.collect()
 }
 
 /// The default simulated time during which faults are injected.
@@ -586,7 +613,7 @@ fn run_workers(
 /// # Errors
 /// Fails if the host cannot provide what the runs need, or if the command was interrupted before
 /// any run failed.
-pub fn sim(args: &SimArgs, interrupted: &AtomicBool) -> anyhow::Result<Verdict> {
+pub fn sim(args: &SimArgs, interrupted: &AtomicBool) -> anyhow::Result<CommandResult> {
     let env = SystemEnv::new();
     let first_seed = if args.fresh {
         u64::try_from(env.now_wall().0).unwrap_or(0)
@@ -632,14 +659,14 @@ pub fn sim(args: &SimArgs, interrupted: &AtomicBool) -> anyhow::Result<Verdict> 
             args.seeds
         );
     }
-    Ok(totals.verdict(args.plan.is_some()))
+    Ok(totals.verdict(args.plan.is_some()).with(totals.to_json()))
 }
 
 /// Replays one seed or schedule file.
 ///
 /// # Errors
 /// Fails if the schedule cannot be loaded, or if the host cannot provide what the run needs.
-pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<Verdict> {
+pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<CommandResult> {
     let (schedule, command) = match args.what.parse::<u64>() {
         Ok(seed) => match &args.plan {
             Some(plan) => (
@@ -667,6 +694,13 @@ pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<Verdict> {
     }
     let outcome = run(&schedule, args.trace)?;
     println!("{}", summary_line(&outcome));
+    let json = json!({
+        "schedule": schedule,
+        "hash": format!("{:032x}", outcome.hash),
+        "faults": counts_to_json(&outcome.faults),
+        "operations": outcome.ops,
+        "violations": outcome.violations,
+    });
     if let Some(dir) = &args.out {
         let header = Header {
             plan: args.plan.clone().unwrap_or_default(),
@@ -686,7 +720,7 @@ pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<Verdict> {
     if outcome.violations.is_empty() {
         if outcome.history.lacks_faults() {
             println!("verdict: VACUOUS (nothing was violated, but no fault took effect)");
-            return Ok(Verdict::Vacuous);
+            return Ok(Verdict::Vacuous.with(json));
         }
         println!(
             "verdict: passed{}",
@@ -696,7 +730,7 @@ pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<Verdict> {
                 ""
             }
         );
-        return Ok(Verdict::Pass);
+        return Ok(Verdict::Pass.with(json));
     }
     if !args.trace {
         println!("last trace events:");
@@ -719,5 +753,5 @@ pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<Verdict> {
             file.display()
         );
     }
-    Ok(Verdict::Violation)
+    Ok(Verdict::Violation.with(json))
 }

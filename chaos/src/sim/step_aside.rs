@@ -13,9 +13,9 @@ const TIMEOUT: Nanos = 8 * SECOND;
 /// After a fault, a server may be catching up, or waiting before it transfers leadership again.
 const RECOVERY_PERIOD: Nanos = 10 * SECOND;
 /// Faults that leave every server as fit as it was.
-const HARMLESS_FAULTS: &[&str] = &["compact", "flush", "transfer", "drift"];
+const HARMLESS_FAULTS: &[&str] = &["compact", "flush", "transfer", "clock-drift"];
 /// Faults whose effect outlasts their repair: the clock stays wrong, or the member is replaced.
-const LASTING_FAULTS: &[&str] = &["wall-jump", "disk-bit-rot"];
+const LASTING_FAULTS: &[&str] = &["clock-jump", "bit-rot"];
 
 /// The result of the check.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub fn check(history: &History, servers: u8) -> SickLeaders {
     for fault in history.faults.iter().filter(|_| servers >= 3) {
         let deadline = fault.at + TIMEOUT;
         let is_on_leader = |at| leader_at(history, at).is_some_and(|n| fault.members == [n]);
-        if !matches!(fault.kind.as_str(), "hang" | "port-block")
+        if !matches!(fault.name(), "hang" | "port-block")
             || history.heal_time(fault) < deadline
             || is_disturbed(history, fault, deadline)
         {
@@ -62,7 +62,7 @@ fn leader_at(history: &History, at: Nanos) -> Option<usize> {
 /// Returns whether another fault may have made the other servers unfit too.
 fn is_disturbed(history: &History, fault: &FaultRecord, deadline: Nanos) -> bool {
     history.faults.iter().any(|other| {
-        let kind = other.kind.as_str();
+        let kind = other.name();
         let is_recent = history.heal_time(other) + RECOVERY_PERIOD > fault.at;
         other.id != fault.id
             && other.nodes.is_empty()

@@ -101,7 +101,7 @@ fn lost_acknowledged_writes_are_detected() {
     schedule.faults = vec![ScheduledFault {
         at_ms: 2_000,
         on: Trigger::Now,
-        fault: Fault::LyingDisk {
+        fault: Fault::LyingFsync {
             who: MemberSelector::Member(0),
             torn: TornWrites::Nothing,
         },
@@ -150,7 +150,7 @@ fn members_are_removed_and_replaced() {
         )
         .unwrap();
         assert_eq!(outcome.violations, [], "{fault:?}");
-        assert_eq!(outcome.faults[fault.kind()], (1, 0));
+        assert_eq!(outcome.faults[fault.name()], (1, 0));
     }
 }
 
@@ -202,7 +202,7 @@ fn survivors_with_slow_disks_elect_leader_in_one_term() {
     let slow = |member| {
         fault_at(
             1_500,
-            Fault::SlowDisk {
+            Fault::DiskSlow {
                 who: MemberSelector::Member(member),
                 by_us: 200_000,
             },
@@ -213,7 +213,7 @@ fn survivors_with_slow_disks_elect_leader_in_one_term() {
             slow(0),
             slow(1),
             slow(2),
-            fault_at(1_600, Fault::Kill(MemberSelector::Leader)),
+            fault_at(1_600, Fault::Crash(MemberSelector::Leader)),
         ],
         [1_600, 3_500],
     );
@@ -237,7 +237,7 @@ fn isolated_leader_is_replaced() {
 #[test]
 fn leader_with_failed_disk_is_replaced_immediately() {
     let [before, after] = max_terms_at(
-        vec![fault_at(1_500, Fault::SyncError(MemberSelector::Leader))],
+        vec![fault_at(1_500, Fault::FsyncEio(MemberSelector::Leader))],
         [1_500, 1_700],
     );
     assert_eq!(after, before + 1);
@@ -264,7 +264,7 @@ fn run_command_from_env() {
             CommandLine::Sim(args) => super::cli::sim(&args, &AtomicBool::new(false)),
             CommandLine::Replay(args) => super::cli::replay(&args, "test"),
         };
-    assert_eq!(verdict.unwrap(), Verdict::Pass);
+    assert_eq!(verdict.unwrap().exit_code, 0);
 }
 
 #[test]
@@ -293,8 +293,10 @@ fn simulation_without_faults_passes_only_as_a_baseline() {
             unreachable!()
         };
         assert_eq!(
-            super::cli::sim(&args, &AtomicBool::new(false)).unwrap(),
-            expected,
+            super::cli::sim(&args, &AtomicBool::new(false))
+                .unwrap()
+                .json["verdict"],
+            serde_json::json!(expected),
             "{schedule}"
         );
     }
@@ -373,7 +375,10 @@ pub(super) fn cluster_schedule(workloads: Vec<Workload>, faults: &[(u64, Fault, 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "too slow without optimization")]
 fn pods_of_partitioned_node_are_replaced_in_seconds() {
-    let faults = [(10, Fault::NodeCut(0), 23), (11, Fault::AgentKill(0), 22)];
+    let faults = [
+        (10, Fault::NodePartition(0), 23),
+        (11, Fault::AgentCrash(0), 22),
+    ];
     let outcome = run(
         &cluster_schedule(vec![Workload::Front, Workload::Fenced], &faults),
         false,
@@ -410,7 +415,7 @@ fn server_faults_replace_no_pod_and_stop_only_fenced_pods() {
         (32, Fault::Pause(MemberSelector::Member(2)), 10),
         (
             44,
-            Fault::PowerAll {
+            Fault::PowerLossAll {
                 torn: TornWrites::Nothing,
             },
             15,
@@ -455,7 +460,7 @@ fn server_faults_replace_no_pod_and_stop_only_fenced_pods() {
 fn every_workload_runs_and_exercises_its_checks() {
     let mut schedule = cluster_schedule(
         Workload::seed_selectable().collect(),
-        &[(8, Fault::Kill(MemberSelector::Leader), 1)],
+        &[(8, Fault::Crash(MemberSelector::Leader), 1)],
     );
     schedule.knobs.steady = false;
     let outcome = run(&schedule, false).unwrap();

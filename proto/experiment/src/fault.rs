@@ -2,13 +2,14 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::duration::HumanDuration;
 
-/// A fault, given by its name (`pod-pause`) or with parameters (`{pod-loss: {percent: 20}}`).
+/// A fault, given by its name (`pause`) or with parameters (`{loss: {percent: 20}}`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-#[schemars(rename = "ApplicationFault")]
+#[schemars(rename = "ApplicationFault", transform = add_aliases)]
 pub enum Fault {
     /// Deletes the pod.
     PodDelete {
@@ -19,8 +20,10 @@ pub enum Fault {
     /// Kills the pod's containers with SIGKILL.
     ContainerKill {},
     /// Freezes the processes of the pod's containers.
+    #[serde(alias = "pause")]
     PodPause {},
     /// Drops the pod's packets.
+    #[serde(alias = "partition")]
     PodPartition {
         /// The other side of the traffic. By default, every address.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -33,6 +36,7 @@ pub enum Fault {
         direction: Direction,
     },
     /// Drops a share of the pod's packets.
+    #[serde(alias = "loss")]
     PodLoss {
         /// Percentage of packets to drop.
         #[serde(default = "default_percent")]
@@ -48,6 +52,7 @@ pub enum Fault {
         direction: Direction,
     },
     /// Delays the pod's packets.
+    #[serde(alias = "delay")]
     PodDelay {
         /// Minimum delay of each packet.
         #[serde(default = "default_packet_delay")]
@@ -66,6 +71,7 @@ pub enum Fault {
         direction: Direction,
     },
     /// Drops the pod's packets above a rate.
+    #[serde(alias = "bandwidth")]
     PodBandwidth {
         /// The limit for each direction, in kilobytes per second.
         #[serde(default = "default_kbytes")]
@@ -177,7 +183,7 @@ pub struct Peer {
     pub cidrs: Vec<String>,
 }
 
-/// The direction of packets, as seen from the pod.
+/// The direction of packets, as seen from the fault's target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 #[schemars(rename = "PacketDirection")]
@@ -216,25 +222,27 @@ pub enum Injector {
     Server,
 }
 
-/// The static description of a fault.
+/// How a fault is injected.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultInfo {
+    /// The name in leases and in the status, which every version understands.
     pub name: &'static str,
+    /// All names that a spec may use.
+    pub names: &'static [&'static str],
     pub injector: Injector,
     /// What the fault counts as proof of its effect.
     pub hits: &'static str,
-    pub description: &'static str,
 }
 
 macro_rules! faults {
-    ($($variant:ident $name:literal $injector:ident $hits:literal $description:literal;)*) => {
+    ($($variant:ident $name:literal $(| $alias:literal)? $injector:ident $hits:literal;)*) => {
         /// Every fault, in the order in which they are listed.
         pub const FAULTS: &[FaultInfo] = &[$(
             FaultInfo {
                 name: $name,
+                names: &[$name $(, $alias)?],
                 injector: Injector::$injector,
                 hits: $hits,
-                description: $description,
             },
         )*];
 
@@ -249,33 +257,50 @@ macro_rules! faults {
 }
 
 faults! {
-    PodDelete "pod-delete" Runner "pods deleted" "delete a pod";
-    ContainerKill "container-kill" Node "containers killed" "kill containers with SIGKILL";
-    PodPause "pod-pause" Node "containers frozen" "freeze containers with the cgroup freezer";
-    PodPartition "pod-partition" Node "packets dropped" "drop a pod's packets";
-    PodLoss "pod-loss" Node "packets dropped" "drop a share of a pod's packets";
-    PodDelay "pod-delay" Node "packets delayed" "delay a pod's packets";
-    PodBandwidth "pod-bandwidth" Node "packets dropped" "drop a pod's packets above a rate";
-    DnsError "dns-error" Node "queries failed" "answer a pod's DNS queries with an error";
-    DnsDelay "dns-delay" Node "queries delayed" "delay the answers to a pod's DNS queries";
-    CpuPressure "cpu-pressure" Node "ms of CPU time used" "run busy threads in a container";
-    MemoryPressure "memory-pressure" Node "MiB held" "hold memory in a container";
-    VolumeFull "volume-full" Node "KiB taken" "take all free space of a volume";
-    VolumeError "volume-error" Node "accesses denied" "make opening the files of a volume fail";
-    NodeDrain "node-drain" Runner "pods evicted" "cordon a pod's node and evict its pods";
-    LostResponse "lost-response" Server "responses lost" "execute a write and respond with 504";
-    ApiError "api-error" Server "requests hit" "reject a request with 409, 429, 500 or 503";
-    ApiDelay "api-delay" Server "requests delayed" "delay a request";
-    WatchCut "watch-cut" Server "watches closed" "close open watches";
-    WatchLag "watch-lag" Server "deliveries delayed" "delay the events of watches";
-    WatchExpired "watch-expired" Server "watches expired" "stop watches and end them with 410";
-    StaleList "stale-list" Server "stale lists" "answer lists at resourceVersion=0 from the past";
-    ClientKill "client-kill" Server "clients killed" "kill a client right after its write";
+    PodDelete "pod-delete" Runner "pods deleted";
+    ContainerKill "container-kill" Node "containers killed";
+    PodPause "pod-pause" | "pause" Node "containers frozen";
+    PodPartition "pod-partition" | "partition" Node "packets dropped";
+    PodLoss "pod-loss" | "loss" Node "packets dropped";
+    PodDelay "pod-delay" | "delay" Node "packets delayed";
+    PodBandwidth "pod-bandwidth" | "bandwidth" Node "packets dropped";
+    DnsError "dns-error" Node "queries failed";
+    DnsDelay "dns-delay" Node "queries delayed";
+    CpuPressure "cpu-pressure" Node "ms of CPU time used";
+    MemoryPressure "memory-pressure" Node "MiB held";
+    VolumeFull "volume-full" Node "KiB taken";
+    VolumeError "volume-error" Node "accesses denied";
+    NodeDrain "node-drain" Runner "pods evicted";
+    LostResponse "lost-response" Server "responses lost";
+    ApiError "api-error" Server "requests hit";
+    ApiDelay "api-delay" Server "requests delayed";
+    WatchCut "watch-cut" Server "watches closed";
+    WatchLag "watch-lag" Server "deliveries delayed";
+    WatchExpired "watch-expired" Server "watches expired";
+    StaleList "stale-list" Server "stale lists";
+    ClientKill "client-kill" Server "clients killed";
 }
 
-/// Returns the description of the fault called `name`.
+/// Returns the fault called `name`.
 pub fn find(name: &str) -> Option<&'static FaultInfo> {
-    FAULTS.iter().find(|info| info.name == name)
+    FAULTS.iter().find(|info| info.names.contains(&name))
+}
+
+/// Repeats each variant of the schema under its aliases, which schemars leaves out.
+fn add_aliases(schema: &mut schemars::Schema) {
+    let Some(Value::Array(variants)) = schema.get_mut("oneOf") else {
+        return;
+    };
+    for mut variant in std::mem::take(variants) {
+        let info = variant["required"][0].as_str().and_then(find);
+        let info = info.expect("every fault is in the table");
+        let parameters = variant["properties"][info.name].take();
+        for &name in info.names {
+            variant["properties"] = json!({ name: parameters });
+            variant["required"] = json!([name]);
+            variants.push(variant.clone());
+        }
+    }
 }
 
 impl Fault {
@@ -394,8 +419,6 @@ fn default_status_code() -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -407,8 +430,11 @@ mod tests {
             } else {
                 json!({})
             };
-            let fault: Fault = serde_json::from_value(json!({ info.name: parameters })).unwrap();
-            assert_eq!(fault.name(), info.name);
+            for &name in info.names {
+                let fault: Fault = serde_json::from_value(json!({ name: parameters })).unwrap();
+                assert_eq!(fault.name(), info.name);
+                assert!(json!(fault).get(info.name).is_some());
+            }
         }
     }
 }

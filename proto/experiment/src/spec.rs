@@ -145,7 +145,7 @@ impl Spec {
 
 fn fault_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let with_parameters = generator.subschema_for::<Fault>();
-    let names: Vec<&str> = FAULTS.iter().map(|info| info.name).collect();
+    let names: Vec<_> = FAULTS.iter().flat_map(|info| info.names).collect();
     schemars::json_schema!({ "anyOf": [{ "type": "string", "enum": names }, with_parameters] })
 }
 

@@ -52,9 +52,8 @@ pub fn check(history: &History) -> Outcome {
         };
         tally.count("nodes declared unreachable");
         if !may_miss_heartbeats(history, name, at) {
-            let fault_kinds: Vec<&str> = recent_faults(history, at)
-                .map(|fault| fault.kind.as_str())
-                .collect();
+            let fault_kinds: Vec<&str> =
+                recent_faults(history, at).map(FaultRecord::name).collect();
             let detail = format!(
                 "node {name} was marked unreachable at {}, but no fault justifies that; recent \
                  faults: {fault_kinds:?}",
@@ -98,7 +97,7 @@ fn may_miss_heartbeats(history: &History, node: &str, at: Nanos) -> bool {
 /// Returns how early an eviction at `at` may be, because tolerations are measured on the leader's
 /// wall clock. A server whose clock most others contradict must not evict.
 fn clock_error(history: &History, at: Nanos) -> Nanos {
-    let is_jump = |fault: &&FaultRecord| fault.kind == "wall-jump" && fault.at <= at;
+    let is_jump = |fault: &&FaultRecord| fault.name() == "clock-jump" && fault.at <= at;
     let mut jumps = history.faults.iter().filter(is_jump).peekable();
     if jumps.peek().is_none() {
         return 0;
@@ -236,6 +235,18 @@ mod tests {
         }
         assert!(!verdict(server_fault("clock-jump", &[0, 1, 2])));
         assert!(!verdict(server_fault("compact", &[])));
+    }
+
+    #[test]
+    fn clock_jump_excuses_an_early_eviction_in_both_modes() {
+        for (kind, excuses) in [("wall-jump", true), ("clock-jump", true), ("pause", false)] {
+            let mut history = History::default();
+            history.faults.push(FaultRecord {
+                kind: kind.into(),
+                ..FaultRecord::default()
+            });
+            assert_eq!(clock_error(&history, SECOND) > 0, excuses, "{kind}");
+        }
     }
 
     #[test]

@@ -275,7 +275,7 @@ fn check_early_expiry(
         }
         let is_drifting = history.faults.iter().any(|f| {
             let period = f.at.max(op.call)..history.heal_time(f).min(ended_by);
-            f.kind.ends_with("drift")
+            f.name() == "clock-drift"
                 && !period.is_empty()
                 && !leadership.periods_as_leader(f, period).is_empty()
         });

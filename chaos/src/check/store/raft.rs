@@ -145,7 +145,7 @@ mod tests {
             ..FaultRecord::default()
         };
         let wipe = FaultRecord {
-            kind: "wipe".into(),
+            kind: "replace-member".into(),
             ..power_loss.clone()
         };
         assert!(

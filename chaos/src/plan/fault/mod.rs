@@ -1,34 +1,30 @@
 //! The fault types shared by simulation and real-process mode.
 //!
 //! A [`Fault`] specifies what fails and how severely. The plan decides when, where and for how
-//! long, and each mode implements the injection. The static description of each fault is in
-//! [`table`].
+//! long, and each mode implements the injection. The [`catalogue`] describes each fault.
 
 mod dependency;
-pub mod table;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use kontiki_experiment::duration::HumanDuration;
 
+use crate::catalogue::{self, FaultInfo, TargetKind};
+
 pub use dependency::{Dependency, Failure};
+pub use kontiki_experiment::fault::Direction;
 
 /// A fault to inject. A plan gives either its name (`pause`) or its name with parameters
 /// (`{loss: {percent: 20}}`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[schemars(transform = add_descriptions)]
 pub enum Fault {
-    /// Kills the process with SIGKILL and restarts it when the fault ends.
     Crash {},
-    /// Stops the process with SIGSTOP and later continues it, like a long garbage collection pause
-    /// or a suspended machine.
     Pause {},
-    /// Terminates the process with SIGTERM and restarts it when the fault ends.
     Stop {},
-    /// Restarts the targets one after another, as an upgrade does.
     RollingRestart {},
-    /// Partitions the network.
     #[serde(rename_all = "kebab-case")]
     Partition {
         /// Which members are separated from each other.
@@ -41,13 +37,11 @@ pub enum Fault {
         #[serde(default)]
         plane: Plane,
     },
-    /// Drops a percentage of the target's packets.
     Loss {
         /// Percentage of packets to drop.
         #[serde(default = "default_percent")]
         percent: u8,
     },
-    /// Delays the target's packets. Jitter also reorders them.
     Delay {
         /// Minimum delay of every packet that the target sends.
         #[serde(default = "default_delay")]
@@ -56,54 +50,42 @@ pub enum Fault {
         #[serde(default)]
         jitter: HumanDuration,
     },
-    /// Delivers some of the target's messages twice.
     Duplicate {
         /// Percentage of messages to duplicate.
         #[serde(default = "default_percent")]
         percent: u8,
     },
-    /// Limits the bandwidth of the target's link.
     Bandwidth {
         /// The limit, in kilobytes per second.
         #[serde(default = "default_kbytes")]
         kbytes: u32,
     },
-    /// Cuts the target's power, so that data that was not fsynced is lost.
     #[serde(rename_all = "kebab-case")]
     PowerLoss {
         /// What happens to data that was written but not fsynced.
         #[serde(default)]
         unsynced: Unsynced,
     },
-    /// Makes fsync fail with an I/O error on the target's disk.
     FsyncEio {},
-    /// Makes fsync report success without persisting the data. The fault ends with a power loss.
     LyingFsync {},
-    /// Makes writes to the target's disk fail because no space is left.
     DiskFull {},
-    /// Slows down every fsync on the target's disk.
     DiskSlow {
         /// Additional time that each fsync takes.
         #[serde(default = "default_fsync_delay")]
         by: HumanDuration,
     },
-    /// Makes the target's disk unresponsive until the fault ends.
     DiskStall {},
-    /// Flips one bit in the target's files while the target is down.
     BitRot {},
-    /// Shifts the target's wall clock until the fault ends. Timers are not affected.
     ClockJump {
         /// Offset in milliseconds. A negative value moves the clock into the past.
         #[serde(default = "default_jump_ms")]
         ms: i64,
     },
-    /// Changes the speed of the target's clocks, including the monotonic clock.
     ClockDrift {
         /// Drift in parts per million. A negative value slows the clocks down.
         #[serde(default = "default_ppm")]
         ppm: i32,
     },
-    /// Adds many concurrent clients.
     Overload {
         /// Number of additional clients.
         #[serde(default = "default_overload_clients")]
@@ -112,28 +94,17 @@ pub enum Fault {
         #[serde(default = "default_value_bytes")]
         bytes: u32,
     },
-    /// Removes the target from the cluster, wipes its disk, and joins it as a new member.
     ReplaceMember {},
-    /// Rotates all CAs of the cluster, as `kontiki authority rotate` does.
     #[serde(rename = "rotate-authorities")]
     RotateCa {},
-    /// Moves the wall clocks of all machines forward permanently, so that every certificate
-    /// expires.
     ClocksAhead {
         /// Number of days to move forward.
         #[serde(default = "default_days")]
         days: u16,
     },
-    /// Freezes everything on the node, including its pods, and later resumes it. This models a node
-    /// that is presumed dead and comes back.
     NodeFreeze {},
-    /// Kills the node agent with SIGKILL and restarts it when the fault ends. Its pods keep running
-    /// if the container runtime keeps them.
     AgentCrash {},
-    /// Makes the node's container runtime unavailable until the fault ends. Containers keep
-    /// running, as they do with containerd.
     RuntimeCrash {},
-    /// Drops the packets of new and established connections to one port, as a firewall rule does.
     PortBlock {
         /// The destination port of the connections.
         #[serde(default)]
@@ -142,35 +113,24 @@ pub enum Fault {
         #[serde(default = "default_port_direction")]
         direction: Direction,
     },
-    /// Stops every thread of the server except those of its store.
     Hang {},
-    /// Makes the server fail to open any file or connection, as a descriptor leak does.
     FdExhaustion {},
-    /// Gives the server a memory budget that the cluster's objects exceed.
     MemoryLimit {},
-    /// Fills the target's disk with another program's file.
     #[serde(rename_all = "kebab-case")]
     DiskFill {
         /// The space that stays free, in MiB.
         #[serde(default = "default_free_mib")]
         free_mib: u32,
     },
-    /// Restarts the server with a setting that differs from its peers'.
     OtherSettings {
         /// The setting that differs.
         #[serde(default)]
         setting: Setting,
     },
-    /// Restarts the server from an older copy of its data, as when a VM snapshot is restored.
     StaleData {},
-    /// Starts a copy of the server's data at another address, as when its VM is cloned.
     ServerCopy {},
-    /// Starts a copy of the node's data at another address, as when its VM is cloned.
     NodeCopy {},
-    /// Boots two servers that were lost before `kontiki server install --recover`. The harness
-    /// performs that recovery before the run.
     LostServersReturn {},
-    /// Breaks something outside the cluster that the targets depend on.
     Dependency {
         /// The dependency. The harness provides it, and configures all servers to use it.
         #[serde(default)]
@@ -179,7 +139,6 @@ pub enum Fault {
         #[serde(default)]
         how: Failure,
     },
-    /// Creates a Deployment on which its controller fails, on whichever server leads.
     ReconcileBug {
         /// What each reconcile of the Deployment does.
         #[serde(default)]
@@ -235,19 +194,6 @@ pub enum Shape {
     Bridge,
 }
 
-/// The direction in which a partition drops messages, relative to the target.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum Direction {
-    /// Drops messages in both directions.
-    #[default]
-    Both,
-    /// Drops only messages to the target.
-    In,
-    /// Drops only messages from the target.
-    Out,
-}
-
 /// The traffic that a partition drops.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -272,8 +218,18 @@ pub enum Unsynced {
     Torn,
 }
 
+/// Describes each variant of the schema as the catalogue does.
+fn add_descriptions(schema: &mut schemars::Schema) {
+    let variants = schema.get_mut("oneOf").and_then(|all| all.as_array_mut());
+    for variant in variants.into_iter().flatten() {
+        if let Some(info) = variant["required"][0].as_str().and_then(catalogue::find) {
+            variant["description"] = info.description.into();
+        }
+    }
+}
+
 /// Returns the name that plans use for a value of a parameter.
-fn name_in_plans(value: impl Serialize) -> String {
+pub(crate) fn name_in_plans(value: impl Serialize) -> String {
     let name = serde_json::to_value(value).unwrap_or_default();
     name.as_str().unwrap_or_default().to_owned()
 }
@@ -323,7 +279,7 @@ fn default_value_bytes() -> u32 {
 }
 
 impl Fault {
-    /// Returns the fault's name, which is its key in [`table::FAULTS`].
+    /// Returns the fault's name in the catalogue.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Crash {} => "crash",
@@ -424,18 +380,14 @@ impl Fault {
         serde_json::from_value(serde_json::json!({ name: {} })).ok()
     }
 
-    pub const fn target_kind(&self) -> TargetKind {
-        match self {
-            Self::NodeFreeze {}
-            | Self::AgentCrash {}
-            | Self::RuntimeCrash {}
-            | Self::NodeCopy {} => TargetKind::Node,
-            Self::Overload { .. }
-            | Self::RotateCa {}
-            | Self::ClocksAhead { .. }
-            | Self::LostServersReturn {} => TargetKind::Cluster,
-            _ => TargetKind::Server,
-        }
+    /// # Panics
+    /// Never: a test compares the variants with the catalogue.
+    pub fn info(&self) -> &'static FaultInfo {
+        catalogue::find(self.name()).expect("every fault is in the catalogue")
+    }
+
+    pub fn target_kind(&self) -> TargetKind {
+        self.info().targets[0]
     }
 
     /// Returns whether an affected server may be unable to vote or respond in time. Such a server
@@ -467,22 +419,17 @@ impl Fault {
     }
 }
 
-/// The kind of target that a fault applies to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TargetKind {
-    Server,
-    Node,
-    /// The cluster as a whole.
-    Cluster,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn every_fault_name_round_trips_with_defaults() {
-        for info in table::FAULTS {
+        assert_eq!(
+            catalogue::variant_names::<Fault>().len(),
+            catalogue::MACHINE_FAULTS.len()
+        );
+        for info in catalogue::MACHINE_FAULTS {
             let fault = Fault::from_name(info.name)
                 .unwrap_or_else(|| panic!("{} must have defaults for all parameters", info.name));
             assert_eq!(fault.name(), info.name);

@@ -578,14 +578,7 @@ impl Injector {
             }
             Fault::ReconcileBug { how } => self.reconcile_bug(*how, fault_duration, id).await,
             Fault::Duplicate { .. } | Fault::ClockDrift { .. } => {
-                let reason = crate::plan::fault::table::find(fault.name()).map(|info| info.real);
-                let reason =
-                    if let Some(crate::plan::fault::table::Support::Unsupported(reason)) = reason {
-                        reason
-                    } else {
-                        "this fault is only available in simulation"
-                    };
-                Err(InjectError::Skipped(reason.into()))
+                Err(InjectError::Skipped(fault.info().limitation.into()))
             }
         }
     }

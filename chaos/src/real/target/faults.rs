@@ -80,9 +80,9 @@ impl ExternalInjector<'_> {
     async fn run_fault(&self, id: u32, fault: Allow, rng: &mut PlanRng) {
         let at = self.run.now();
         let (kind, outcome) = match fault {
-            Allow::DeletePods => ("delete-pods", self.delete_pods().await),
-            Allow::Drain => ("drain", self.drain(id, rng).await),
-            Allow::StopAgents => ("stop-agents", self.stop_agent(id, rng).await),
+            Allow::PodDelete => ("delete-pods", self.delete_pods().await),
+            Allow::NodeDrain => ("drain", self.drain(id, rng).await),
+            Allow::AgentPause => ("stop-agents", self.stop_agent(id, rng).await),
         };
         let outcome = match outcome {
             Ok(proof) => FaultOutcome::Installed { proof },
@@ -90,7 +90,8 @@ impl ExternalInjector<'_> {
                 reason: format!("{e:#}"),
             },
         };
-        progress::print_line(&format!("{:>7.1} s  {kind}: {outcome:?}", at as f64 / 1e9));
+        let name = crate::catalogue::canonical_name(kind);
+        progress::print_line(&format!("{:>7.1} s  {name}: {outcome:?}", at as f64 / 1e9));
         self.run.recorder.record(Record::Fault(FaultRecord {
             id,
             at,

@@ -91,7 +91,7 @@ fn small_pod_is_bound_promptly_behind_pods_that_fit_nowhere() {
 #[test]
 #[ignore = "release check: simulates a cluster for about a minute"]
 fn experiments_continue_under_a_new_leader() {
-    let kill = |second| (second, Fault::Kill(MemberSelector::Leader), 1);
+    let kill = |second| (second, Fault::Crash(MemberSelector::Leader), 1);
     let mut schedule = cluster_schedule(vec![Workload::Experiments], &[kill(7), kill(11)]);
     schedule.knobs.nodes = 2;
     schedule.knobs.steady = false;
@@ -188,7 +188,7 @@ fn endpoint_is_replaced_in_a_slice_that_has_shrunk() {
 
 #[test]
 fn pods_leave_tainted_devices_across_a_change_of_leader() {
-    let kill = (5, Fault::Kill(MemberSelector::Leader), 1);
+    let kill = (5, Fault::Crash(MemberSelector::Leader), 1);
     let mut schedule = cluster_schedule(vec![Workload::Devices], &[kill]);
     schedule.knobs.nodes = 2;
     schedule.knobs.steady = false;

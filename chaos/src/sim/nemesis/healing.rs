@@ -30,15 +30,15 @@ impl Nemesis<'_> {
             TraceEvent::Fault,
             2,
             0,
-            format_args!("{} ends", fault.entry.fault.kind()),
+            format_args!("{} ends", fault.entry.fault.name()),
         );
         let members: Vec<usize> = fault.members.iter().copied().collect();
         self.record_heal(fault.id);
         match fault.entry.fault {
-            Fault::Kill(_) | Fault::Power { .. } | Fault::BitRot(_) => {
+            Fault::Crash(_) | Fault::PowerLoss { .. } | Fault::BitRot(_) => {
                 members.iter().for_each(|n| self.cluster.start_member(*n))
             }
-            Fault::PowerAll { .. } => {
+            Fault::PowerLossAll { .. } => {
                 (0..self.cluster.hosts.len()).for_each(|n| self.cluster.start_member(n))
             }
             Fault::Stop(_) => {
@@ -51,31 +51,31 @@ impl Nemesis<'_> {
                 self.for_each_process(&members, SimProcess::end_hang);
             }
             Fault::NodeCopy(_) => self.end_node_copy().await,
-            Fault::Partition(_) | Fault::Flapping { .. } | Fault::NodeCut(_) => {
+            Fault::Partition(_) | Fault::Flapping { .. } | Fault::NodePartition(_) => {
                 self.set_cuts(&fault.cuts, false);
                 self.restore_cuts();
             }
             Fault::PortBlock { .. } => self.apply_port_blocks(),
-            Fault::RuntimeKill(n) => self.heal_runtime(usize::from(n)).await,
-            Fault::AgentKill(n) | Fault::NodeFreeze(n) | Fault::NodeLoss(n) => {
+            Fault::RuntimeCrash(n) => self.heal_runtime(usize::from(n)).await,
+            Fault::AgentCrash(n) | Fault::NodeFreeze(n) | Fault::NodePowerLoss(n) => {
                 self.heal_node(usize::from(n)).await
             }
-            Fault::Slow { .. } | Fault::SlowMember { .. } | Fault::DelayedMember { .. } => {
+            Fault::DelayAll { .. } | Fault::DelayUpTo { .. } | Fault::Delay { .. } => {
                 self.for_each_link(|net, a, b| net.set_delay(a, b, None))
             }
-            Fault::Lossy { .. } | Fault::LossyMember { .. } => {
+            Fault::LossAll { .. } | Fault::Loss { .. } => {
                 self.for_each_link(|net, a, b| net.set_loss(a, b, 0, 0))
             }
-            Fault::NarrowMember { .. } => {
+            Fault::Bandwidth { .. } => {
                 self.for_each_link(|net, a, b| net.set_bandwidth(a, b, None))
             }
-            Fault::SlowDisk { .. } | Fault::StalledDisk(_) => members
+            Fault::DiskSlow { .. } | Fault::DiskStall(_) => members
                 .iter()
                 .for_each(|n| self.cluster.disk(*n).set_latency(Duration::ZERO)),
-            Fault::Busy { .. } => {
+            Fault::Overload { .. } => {
                 (0..self.cluster.hosts.len()).for_each(|n| self.cluster.set_max_cpu_wait(n, 0))
             }
-            Fault::SyncError(_) | Fault::DiskFull(_) => {
+            Fault::FsyncEio(_) | Fault::DiskFull(_) => {
                 for n in &members {
                     self.cluster.disk(*n).set_full(false);
                     self.cluster.disk(*n).fail_syncs(0);
@@ -83,11 +83,11 @@ impl Nemesis<'_> {
                 self.restart_stopped().await;
             }
             // Reset every member's clock, because the selector may refer to another member by now.
-            Fault::Drift { .. } => {
+            Fault::ClockDrift { .. } => {
                 let all: Vec<usize> = (0..self.cluster.hosts.len()).collect();
                 self.for_each_process(&all, |process| process.set_drift(0));
             }
-            Fault::LyingDisk { torn, .. } => {
+            Fault::LyingFsync { torn, .. } => {
                 self.cluster.kill_members(&members, Some(torn)).await;
                 for n in &members {
                     self.cluster.disk(*n).set_ignore_syncs(false);
@@ -96,7 +96,7 @@ impl Nemesis<'_> {
             }
             Fault::Reset(_)
             | Fault::Flush(_)
-            | Fault::WallJump { .. }
+            | Fault::ClockJump { .. }
             | Fault::Transfer(_)
             | Fault::Compact => {}
             Fault::ReplaceMember(_) | Fault::RemoveMember(_) | Fault::AddMember(_) => {}

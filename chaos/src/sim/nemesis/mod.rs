@@ -168,7 +168,7 @@ impl<'a> Nemesis<'a> {
             .armed
             .iter()
             .filter(|(_, until)| *until <= now)
-            .map(|(entry, _)| entry.fault.kind())
+            .map(|(entry, _)| entry.fault.name())
             .collect::<Vec<_>>();
         expired
             .into_iter()
@@ -244,43 +244,43 @@ impl<'a> Nemesis<'a> {
             PartitionShape::Bridge | PartitionShape::Ring | PartitionShape::Random => all(),
         };
         match fault {
-            Fault::Kill(selector)
+            Fault::Crash(selector)
             | Fault::Stop(selector)
             | Fault::Pause(selector)
             | Fault::Hang(selector)
-            | Fault::SyncError(selector)
+            | Fault::FsyncEio(selector)
             | Fault::DiskFull(selector)
             | Fault::BitRot(selector) => single(*selector),
-            Fault::Power { who: selector, .. }
-            | Fault::LyingDisk { who: selector, .. }
-            | Fault::SlowDisk { who: selector, .. }
-            | Fault::SlowMember { who: selector, .. } => single(*selector),
-            Fault::LossyMember { who: selector, .. }
-            | Fault::DelayedMember { who: selector, .. }
+            Fault::PowerLoss { who: selector, .. }
+            | Fault::LyingFsync { who: selector, .. }
+            | Fault::DiskSlow { who: selector, .. }
+            | Fault::DelayUpTo { who: selector, .. } => single(*selector),
+            Fault::Loss { who: selector, .. }
+            | Fault::Delay { who: selector, .. }
             | Fault::PortBlock { who: selector, .. }
-            | Fault::NarrowMember { who: selector, .. } => single(*selector),
-            Fault::StalledDisk(selector)
+            | Fault::Bandwidth { who: selector, .. } => single(*selector),
+            Fault::DiskStall(selector)
             | Fault::ReplaceMember(selector)
             | Fault::RemoveMember(selector) => single(*selector),
             Fault::Partition(shape) | Fault::Flapping { shape, .. } => cut(shape),
             // These faults are brief, or affect all members without endangering any member's state.
-            Fault::PowerAll { .. }
-            | Fault::Slow { .. }
-            | Fault::Lossy { .. }
+            Fault::PowerLossAll { .. }
+            | Fault::DelayAll { .. }
+            | Fault::LossAll { .. }
             | Fault::Reset(_)
             | Fault::Flush(_) => BTreeSet::new(),
-            Fault::WallJump { .. }
-            | Fault::Drift { .. }
+            Fault::ClockJump { .. }
+            | Fault::ClockDrift { .. }
             | Fault::Transfer(_)
             | Fault::Compact
             | Fault::AddMember(_) => BTreeSet::new(),
-            Fault::Busy { .. } => BTreeSet::new(),
-            Fault::AgentKill(_)
-            | Fault::RuntimeKill(_)
+            Fault::Overload { .. } => BTreeSet::new(),
+            Fault::AgentCrash(_)
+            | Fault::RuntimeCrash(_)
             | Fault::NodeFreeze(_)
-            | Fault::NodeLoss(_)
+            | Fault::NodePowerLoss(_)
             | Fault::NodeCopy(_)
-            | Fault::NodeCut(_) => BTreeSet::new(),
+            | Fault::NodePartition(_) => BTreeSet::new(),
         }
     }
 
@@ -302,7 +302,7 @@ impl<'a> Nemesis<'a> {
 
     async fn inject(&mut self, entry: ScheduledFault, target_override: Option<usize>) {
         let victims = self.victims(&entry.fault, target_override);
-        let kind = entry.fault.kind();
+        let kind = entry.fault.name();
         if self.exceeds_tolerance(&entry.fault, &victims) {
             self.counts.entry(kind).or_default().1 += 1;
             self.cluster.trace.log(
@@ -352,7 +352,7 @@ impl<'a> Nemesis<'a> {
         };
         let until = Instant::now() + Duration::from_millis(entry.for_ms);
         // A full power loss affects every member.
-        let affects_all = matches!(entry.fault, Fault::PowerAll { .. });
+        let affects_all = matches!(entry.fault, Fault::PowerLossAll { .. });
         let members = if affects_all {
             (0..self.cluster.hosts.len()).collect()
         } else {
@@ -382,9 +382,9 @@ impl<'a> Nemesis<'a> {
     fn unimpaired_target(&self, fault: Fault) -> Option<usize> {
         match fault {
             Fault::Reset(who)
-            | Fault::Busy { who, .. }
-            | Fault::WallJump { who, .. }
-            | Fault::Drift { who, .. }
+            | Fault::Overload { who, .. }
+            | Fault::ClockJump { who, .. }
+            | Fault::ClockDrift { who, .. }
             | Fault::Partition(PartitionShape::ClientsOf(who)) => Some(self.cluster.resolve(who)),
             _ => None,
         }
@@ -438,15 +438,15 @@ impl<'a> Nemesis<'a> {
         let up = self.cluster.is_up(n);
         let micros = |us: u32| Some((Duration::from_micros(200), Duration::from_micros(us.into())));
         match *fault {
-            Fault::Kill(_) | Fault::Power { .. } | Fault::Stop(_) | Fault::Pause(_) if !up => {
+            Fault::Crash(_) | Fault::PowerLoss { .. } | Fault::Stop(_) | Fault::Pause(_) if !up => {
                 return false;
             }
             Fault::Hang(_) if !up || self.cluster.knobs.nodes == 0 => return false,
             Fault::Hang(_) => self.for_each_process(&[n], |process| process.hang()),
             Fault::NodeCopy(n) => return self.start_node_copy(usize::from(n)).await,
-            Fault::Kill(_) => self.cluster.kill_members(&[n], None).await,
-            Fault::Power { torn, .. } => self.cluster.kill_members(&[n], Some(torn)).await,
-            Fault::PowerAll { torn } => {
+            Fault::Crash(_) => self.cluster.kill_members(&[n], None).await,
+            Fault::PowerLoss { torn, .. } => self.cluster.kill_members(&[n], Some(torn)).await,
+            Fault::PowerLossAll { torn } => {
                 let all: Vec<usize> = (0..self.cluster.hosts.len()).collect();
                 self.cluster.kill_members(&all, Some(torn)).await;
             }
@@ -456,16 +456,16 @@ impl<'a> Nemesis<'a> {
                 *cuts = self.links_to_cut(shape, victim);
                 self.set_cuts(cuts, true);
             }
-            Fault::Slow { most_us } => {
+            Fault::DelayAll { most_us } => {
                 self.for_each_link(|net, a, b| net.set_delay(a, b, micros(most_us)))
             }
-            Fault::SlowMember { most_us, .. } => {
+            Fault::DelayUpTo { most_us, .. } => {
                 self.for_each_link_of(n, |net, a, b| net.set_delay(a, b, micros(most_us)))
             }
-            Fault::LossyMember {
+            Fault::Loss {
                 loss, duplicate, ..
             } => self.for_each_link_of(n, |net, a, b| net.set_loss(a, b, loss, duplicate)),
-            Fault::DelayedMember {
+            Fault::Delay {
                 least_us, most_us, ..
             } => {
                 let bounds = Some((
@@ -474,27 +474,27 @@ impl<'a> Nemesis<'a> {
                 ));
                 self.for_each_link_of(n, |net, a, b| net.set_delay(a, b, bounds));
             }
-            Fault::Lossy { loss, duplicate } => {
+            Fault::LossAll { loss, duplicate } => {
                 self.for_each_link(|net, a, b| net.set_loss(a, b, loss, duplicate))
             }
             Fault::Reset(selector) => self
                 .cluster
                 .net
                 .reset(self.cluster.hosts[self.cluster.resolve(selector)].node),
-            Fault::SlowDisk { by_us, .. } => self
+            Fault::DiskSlow { by_us, .. } => self
                 .cluster
                 .disk(n)
                 .set_latency(Duration::from_micros(by_us.into())),
-            Fault::SyncError(_) => self.cluster.disk(n).fail_syncs(1),
+            Fault::FsyncEio(_) => self.cluster.disk(n).fail_syncs(1),
             Fault::DiskFull(_) => self.cluster.disk(n).set_full(true),
             Fault::Flush(selector) => self.cluster.flush(self.cluster.resolve(selector)),
-            Fault::WallJump {
+            Fault::ClockJump {
                 who: selector,
                 by_ms,
             } => self.for_each_process(&[self.cluster.resolve(selector)], |process| {
                 process.jump_wall_clock(by_ms)
             }),
-            Fault::Drift { who: selector, ppm } => self
+            Fault::ClockDrift { who: selector, ppm } => self
                 .for_each_process(&[self.cluster.resolve(selector)], |process| {
                     process.set_drift(ppm)
                 }),
@@ -513,26 +513,26 @@ impl<'a> Nemesis<'a> {
             Fault::PortBlock { port, .. } => {
                 return port == Port::Peer || self.cluster.knobs.nodes > 0;
             }
-            Fault::AgentKill(n)
-            | Fault::RuntimeKill(n)
+            Fault::AgentCrash(n)
+            | Fault::RuntimeCrash(n)
             | Fault::NodeFreeze(n)
-            | Fault::NodeLoss(n)
-            | Fault::NodeCut(n) => {
+            | Fault::NodePowerLoss(n)
+            | Fault::NodePartition(n) => {
                 if self.cluster.knobs.nodes == 0 {
                     return false;
                 }
                 self.inject_node_fault(fault, usize::from(n % self.cluster.knobs.nodes), cuts)
                     .await;
             }
-            Fault::LyingDisk { .. } => self.cluster.disk(n).set_ignore_syncs(true),
-            Fault::StalledDisk(_) => self.cluster.disk(n).set_latency(Duration::MAX),
-            Fault::Busy {
+            Fault::LyingFsync { .. } => self.cluster.disk(n).set_ignore_syncs(true),
+            Fault::DiskStall(_) => self.cluster.disk(n).set_latency(Duration::MAX),
+            Fault::Overload {
                 who: selector,
                 most_us,
             } => self
                 .cluster
                 .set_max_cpu_wait(self.cluster.resolve(selector), most_us),
-            Fault::NarrowMember { kbytes, .. } => {
+            Fault::Bandwidth { kbytes, .. } => {
                 self.for_each_link_of(n, |net, a, b| {
                     net.set_bandwidth(a, b, Some(u64::from(kbytes) * 1_000))
                 });

@@ -12,12 +12,12 @@ impl Nemesis<'_> {
     /// Returns the names of the nodes that a fault affects.
     pub(super) fn affected_nodes(&self, fault: &Fault) -> Vec<String> {
         match fault {
-            Fault::AgentKill(n)
-            | Fault::RuntimeKill(n)
+            Fault::AgentCrash(n)
+            | Fault::RuntimeCrash(n)
             | Fault::NodeFreeze(n)
-            | Fault::NodeLoss(n)
+            | Fault::NodePowerLoss(n)
             | Fault::NodeCopy(n)
-            | Fault::NodeCut(n) => kube::node::node_names(self.cluster.knobs.nodes)
+            | Fault::NodePartition(n) => kube::node::node_names(self.cluster.knobs.nodes)
                 .into_iter()
                 .nth(usize::from(n % self.cluster.knobs.nodes.max(1)))
                 .into_iter()
@@ -36,9 +36,9 @@ impl Nemesis<'_> {
         let mut machines = machines.lock().await;
         let machine = &mut machines[n];
         let leaked = match fault {
-            Fault::AgentKill(_) => machine.kill_agent(&self.cluster.net).await,
-            Fault::NodeLoss(_) => machine.power_off(&self.cluster.net, &self.recorder).await,
-            Fault::RuntimeKill(_) => {
+            Fault::AgentCrash(_) => machine.kill_agent(&self.cluster.net).await,
+            Fault::NodePowerLoss(_) => machine.power_off(&self.cluster.net, &self.recorder).await,
+            Fault::RuntimeCrash(_) => {
                 machine.set_runtime_unavailable(true);
                 Ok(())
             }

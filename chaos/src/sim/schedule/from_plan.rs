@@ -9,10 +9,8 @@ use super::workload::{Workload, Workloads};
 use super::{
     Fault, Knobs, MemberSelector, PartitionShape, Schedule, ScheduledFault, TornWrites, Trigger,
 };
-use crate::plan::fault::table::Support;
-use crate::plan::fault::{
-    Direction, Fault as Planned, Plane, Shape as PlannedShape, Unsynced, table,
-};
+use crate::catalogue::FaultInfo;
+use crate::plan::fault::{Direction, Fault as Planned, Plane, Shape as PlannedShape, Unsynced};
 use crate::plan::{Event, Mode, Plan, PlanError, PlanRng, Target};
 
 /// How often an event-triggered entry is armed again.
@@ -42,7 +40,6 @@ fn micros(d: Duration) -> u32 {
 struct EntryConverter<'a> {
     plan: &'a Plan,
     index: usize,
-    members: u8,
 }
 
 impl EntryConverter<'_> {
@@ -56,21 +53,24 @@ impl EntryConverter<'_> {
         target: Target,
         rng: &mut PlanRng,
     ) -> Result<Vec<MemberSelector>, PlanError> {
-        let random_member =
-            |rng: &mut PlanRng| u8::try_from(rng.below(self.members.into())).unwrap_or(0);
+        let random_member = |rng: &mut PlanRng| {
+            u8::try_from(rng.below(self.plan.topology.servers.into())).unwrap_or(0)
+        };
         Ok(match target {
             Target::Leader => vec![MemberSelector::Leader],
             Target::Follower => vec![MemberSelector::Follower(random_member(rng))],
             Target::AnyServer => vec![MemberSelector::Member(random_member(rng))],
             Target::Server(n) => vec![MemberSelector::Member(n.saturating_sub(1))],
             Target::Servers(count) => {
-                let indexes: Vec<u8> = (0..self.members).collect();
+                let indexes: Vec<u8> = (0..self.plan.topology.servers).collect();
                 rng.choose(&indexes, count.into())
                     .into_iter()
                     .map(MemberSelector::Member)
                     .collect()
             }
-            Target::AllServers => (0..self.members).map(MemberSelector::Member).collect(),
+            Target::AllServers => (0..self.plan.topology.servers)
+                .map(MemberSelector::Member)
+                .collect(),
             Target::Cluster => vec![MemberSelector::Leader],
             Target::AnyNode | Target::Node(_) => {
                 return Err(self.field_error("where", "this fault must target servers"));
@@ -134,145 +134,104 @@ impl EntryConverter<'_> {
         })
     }
 
-    /// Returns the simulated faults that make up a planned fault, each with the delay after which
-    /// it starts.
+    fn unsupported(&self, fault: &Planned) -> PlanError {
+        let FaultInfo {
+            name, limitation, ..
+        } = fault.info();
+        let reason = format!("the simulation does not support {name}: {limitation}");
+        self.field_error("fault", reason)
+    }
+
+    /// Returns the simulated faults that make up a planned fault.
     fn faults(
         &self,
         fault: &Planned,
         target: Target,
-        duration: Duration,
         rng: &mut PlanRng,
-    ) -> Result<Vec<(Duration, Fault)>, PlanError> {
-        if let Some(Support::Unsupported(reason)) = table::find(fault.name()).map(|row| row.sim) {
-            return Err(self.field_error(
-                "fault",
-                format!("the simulation does not support {}: {reason}", fault.name()),
-            ));
-        }
-        let node_fault: Option<fn(u8) -> Fault> = match fault {
-            Planned::NodeFreeze {} => Some(Fault::NodeFreeze),
-            Planned::AgentCrash {} => Some(Fault::AgentKill),
-            Planned::RuntimeCrash {} => Some(Fault::RuntimeKill),
-            _ => None,
-        };
-        if let Some(fault) = node_fault {
-            return Ok(vec![(
-                Duration::ZERO,
-                fault(self.target_node(target, rng)?),
-            )]);
-        }
-        let torn = |unsynced| {
-            if unsynced == Unsynced::Drop {
-                TornWrites::Nothing
-            } else {
-                TornWrites::Sectors
+    ) -> Result<Vec<Fault>, PlanError> {
+        let mut on_node = |fault: fn(u8) -> Fault| Ok(vec![fault(self.target_node(target, rng)?)]);
+        let target = match *fault {
+            Planned::NodeFreeze {} => return on_node(Fault::NodeFreeze),
+            Planned::AgentCrash {} => return on_node(Fault::AgentCrash),
+            Planned::RuntimeCrash {} => return on_node(Fault::RuntimeCrash),
+            Planned::NodeCopy {} => return Err(self.unsupported(fault)),
+            Planned::PowerLoss { unsynced } if target == Target::AllServers => {
+                let torn = torn_writes(unsynced);
+                return Ok(vec![Fault::PowerLossAll { torn }]);
             }
+            // An overload by many clients affects all servers.
+            Planned::Overload { .. } => Target::AllServers,
+            _ => target,
         };
-        if let (Planned::PowerLoss { unsynced }, Target::AllServers) = (fault, target) {
-            return Ok(vec![(
-                Duration::ZERO,
-                Fault::PowerAll {
-                    torn: torn(*unsynced),
-                },
-            )]);
+        let mut faults = Vec::new();
+        for member in self.target_members(target, rng)? {
+            faults.extend(self.member_faults(fault, member)?);
         }
-        // An overload by many clients affects all servers.
-        let target = if matches!(fault, Planned::Overload { .. }) {
-            Target::AllServers
-        } else {
-            target
+        Ok(faults)
+    }
+
+    fn member_faults(&self, fault: &Planned, who: MemberSelector) -> Result<Vec<Fault>, PlanError> {
+        let percentages = |loss: u8, duplicate: u8| Fault::Loss {
+            who,
+            loss: u32::from(loss) * 10_000,
+            duplicate: u32::from(duplicate) * 10_000,
         };
-        let percent = |percent: u8| u32::from(percent) * 10_000;
-        let mut converted = Vec::new();
-        for (position, member) in self.target_members(target, rng)?.into_iter().enumerate() {
-            let mut at = Duration::ZERO;
-            let parts = match *fault {
-                Planned::Crash {} => vec![Fault::Kill(member)],
-                Planned::Pause {} => vec![Fault::Pause(member)],
-                Planned::Hang {} => vec![Fault::Hang(member)],
-                Planned::Stop {} => vec![Fault::Stop(member)],
-                Planned::RollingRestart {} => {
-                    at = (duration + ROLLING_RESTART_DELAY) * u32::try_from(position).unwrap_or(0);
-                    vec![Fault::Stop(member)]
-                }
-                Planned::Partition {
-                    shape,
-                    direction,
-                    plane,
-                } => self.partition(shape, direction, plane, member)?,
-                Planned::Loss { percent: rate } => vec![Fault::LossyMember {
-                    who: member,
-                    loss: percent(rate),
-                    duplicate: 0,
-                }],
-                Planned::Duplicate { percent: rate } => vec![Fault::LossyMember {
-                    who: member,
-                    loss: 0,
-                    duplicate: percent(rate),
-                }],
-                Planned::Delay { by, jitter } => {
-                    vec![Fault::DelayedMember {
-                        who: member,
-                        least_us: micros(by.0),
-                        most_us: micros(by.0 + jitter.0),
-                    }]
-                }
-                Planned::PowerLoss { unsynced } => vec![Fault::Power {
-                    who: member,
-                    torn: torn(unsynced),
-                }],
-                Planned::FsyncEio {} => vec![Fault::SyncError(member)],
-                Planned::LyingFsync {} => vec![Fault::LyingDisk {
-                    who: member,
-                    torn: TornWrites::Nothing,
-                }],
-                Planned::DiskFull {} => vec![Fault::DiskFull(member)],
-                Planned::DiskSlow { by } => vec![Fault::SlowDisk {
-                    who: member,
-                    by_us: micros(by.0),
-                }],
-                Planned::BitRot {} => vec![Fault::BitRot(member)],
-                Planned::ClockJump { ms } => vec![Fault::WallJump {
-                    who: member,
-                    by_ms: ms,
-                }],
-                Planned::ClockDrift { ppm } => vec![Fault::Drift { who: member, ppm }],
-                Planned::DiskStall {} => vec![Fault::StalledDisk(member)],
-                Planned::Bandwidth { kbytes } => vec![Fault::NarrowMember {
-                    who: member,
-                    kbytes,
-                }],
-                Planned::PortBlock { port, direction } => vec![Fault::PortBlock {
-                    who: member,
-                    port,
-                    direction,
-                }],
-                Planned::ReplaceMember {} => vec![Fault::ReplaceMember(member)],
-                Planned::Overload { .. } => vec![Fault::Busy {
-                    who: member,
-                    most_us: OVERLOAD_CPU_WAIT_US,
-                }],
-                // Node faults were handled above.
-                Planned::NodeFreeze {} | Planned::AgentCrash {} | Planned::RuntimeCrash {} => {
-                    Vec::new()
-                }
-                // These were rejected above, according to the fault table.
-                Planned::RotateCa {}
-                | Planned::ClocksAhead { .. }
-                | Planned::FdExhaustion {}
-                | Planned::MemoryLimit {}
-                | Planned::DiskFill { .. }
-                | Planned::OtherSettings { .. }
-                | Planned::StaleData {}
-                | Planned::ServerCopy {}
-                | Planned::NodeCopy {}
-                | Planned::LostServersReturn {}
-                | Planned::Dependency { .. }
-                | Planned::ReconcileBug { .. } => Vec::new(),
-            };
-            converted.extend(parts.into_iter().map(|part| (at, part)));
-        }
-        Ok(converted)
+        let fault = match *fault {
+            Planned::Partition {
+                shape,
+                direction,
+                plane,
+            } => return self.partition(shape, direction, plane, who),
+            Planned::Crash {} => Fault::Crash(who),
+            Planned::Pause {} => Fault::Pause(who),
+            Planned::Hang {} => Fault::Hang(who),
+            Planned::Stop {} | Planned::RollingRestart {} => Fault::Stop(who),
+            Planned::Loss { percent } => percentages(percent, 0),
+            Planned::Duplicate { percent } => percentages(0, percent),
+            Planned::Delay { by, jitter } => Fault::Delay {
+                who,
+                least_us: micros(by.0),
+                most_us: micros(by.0 + jitter.0),
+            },
+            Planned::PowerLoss { unsynced } => Fault::PowerLoss {
+                who,
+                torn: torn_writes(unsynced),
+            },
+            Planned::FsyncEio {} => Fault::FsyncEio(who),
+            Planned::LyingFsync {} => Fault::LyingFsync {
+                who,
+                torn: TornWrites::Nothing,
+            },
+            Planned::DiskFull {} => Fault::DiskFull(who),
+            Planned::DiskSlow { by } => Fault::DiskSlow {
+                who,
+                by_us: micros(by.0),
+            },
+            Planned::BitRot {} => Fault::BitRot(who),
+            Planned::ClockJump { ms } => Fault::ClockJump { who, by_ms: ms },
+            Planned::ClockDrift { ppm } => Fault::ClockDrift { who, ppm },
+            Planned::DiskStall {} => Fault::DiskStall(who),
+            Planned::Bandwidth { kbytes } => Fault::Bandwidth { who, kbytes },
+            Planned::PortBlock { port, direction } => Fault::PortBlock {
+                who,
+                port,
+                direction,
+            },
+            Planned::ReplaceMember {} => Fault::ReplaceMember(who),
+            Planned::Overload { .. } => Fault::Overload {
+                who,
+                most_us: OVERLOAD_CPU_WAIT_US,
+            },
+            _ => return Err(self.unsupported(fault)),
+        };
+        Ok(vec![fault])
+    }
+}
+
+const fn torn_writes(unsynced: Unsynced) -> TornWrites {
+    match unsynced {
+        Unsynced::Drop => TornWrites::Nothing,
+        Unsynced::Torn => TornWrites::Sectors,
     }
 }
 
@@ -306,7 +265,6 @@ impl Schedule {
     /// field.
     pub fn from_plan(plan: &Plan) -> Result<Self, PlanError> {
         let run_time = plan.duration.0;
-        let members = plan.topology.servers;
         reject_real_only_features(plan)?;
         if plan.workload.kv.clients > MAX_CLIENTS {
             return Err(PlanError::field(
@@ -321,14 +279,16 @@ impl Schedule {
                        on: Trigger,
                        rng: &mut PlanRng|
          -> Result<(), PlanError> {
-            let converter = EntryConverter {
-                plan,
-                index,
-                members,
-            };
+            let converter = EntryConverter { plan, index };
             let planned = &plan.schedule[index];
             let part_of = u16::try_from(index).ok();
-            for (delay, fault) in converter.faults(&planned.fault, planned.target, duration, rng)? {
+            for (position, fault) in
+                (0..).zip(converter.faults(&planned.fault, planned.target, rng)?)
+            {
+                let delay = match planned.fault {
+                    Planned::RollingRestart {} => (duration + ROLLING_RESTART_DELAY) * position,
+                    _ => Duration::ZERO,
+                };
                 faults.push(ScheduledFault {
                     at_ms: millis(at + delay),
                     on,
@@ -337,8 +297,8 @@ impl Schedule {
                     part_of,
                 });
                 // The clock jumps back when the fault ends, as it does in real-process mode.
-                if let Fault::WallJump { who: member, by_ms } = fault {
-                    let jump_back = Fault::WallJump {
+                if let Fault::ClockJump { who: member, by_ms } = fault {
+                    let jump_back = Fault::ClockJump {
                         who: member,
                         by_ms: -by_ms,
                     };
@@ -366,11 +326,7 @@ impl Schedule {
             let Some(event) = entry.when.event else {
                 continue;
             };
-            let converter = EntryConverter {
-                plan,
-                index,
-                members,
-            };
+            let converter = EntryConverter { plan, index };
             let on = match event {
                 Event::Elected => Trigger::Elected,
                 Event::VoteGranted => Trigger::VoteGranted,
@@ -465,7 +421,21 @@ fn plan_knobs(plan: &Plan) -> Knobs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalogue;
     use crate::plan::builtin;
+
+    #[test]
+    fn simulated_plans_match_the_catalogue() {
+        let names = catalogue::MACHINE_FAULTS.iter().map(|info| info.name);
+        let converts = |name: &&str| {
+            let plan = &builtin::plan(name).unwrap();
+            let entry = &plan.schedule[0];
+            let converter = EntryConverter { plan, index: 0 };
+            let faults = converter.faults(&entry.fault, entry.target, &mut PlanRng::new(0, ""));
+            faults.is_ok_and(|faults| faults[0].name() == *name || *name == "rolling-restart")
+        };
+        catalogue::assert_mode_has(catalogue::Mode::Sim, names.filter(converts));
+    }
 
     #[test]
     fn builtin_plans_convert_or_name_the_unsupported_entry() {
@@ -511,7 +481,7 @@ mod tests {
         let at = "when: {at: 5s}, where: leader, for: 1s";
         assert_eq!(
             convert_entry(&format!("{at}, fault: crash")).unwrap(),
-            [Fault::Kill(MemberSelector::Leader)]
+            [Fault::Crash(MemberSelector::Leader)]
         );
         let cut = convert_entry(&format!(
             "{at}, fault: {{partition: {{plane: peers, direction: in}}}}"
@@ -531,7 +501,7 @@ mod tests {
             "one partition from peers and one from clients"
         );
         let jump = convert_entry(&format!("{at}, fault: {{clock-jump: {{ms: -500}}}}")).unwrap();
-        let jump_by = |by_ms| Fault::WallJump {
+        let jump_by = |by_ms| Fault::ClockJump {
             who: MemberSelector::Leader,
             by_ms,
         };
@@ -547,7 +517,7 @@ mod tests {
             convert_entry("when: {at: 5s}, where: cluster, fault: overload, for: 1s").unwrap();
         assert_eq!(
             faults,
-            [0, 1, 2].map(|n| Fault::Busy {
+            [0, 1, 2].map(|n| Fault::Overload {
                 who: MemberSelector::Member(n),
                 most_us: OVERLOAD_CPU_WAIT_US
             })

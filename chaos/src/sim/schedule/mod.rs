@@ -3,11 +3,13 @@
 //!
 //! Schedule files are a released format, so the serialized field and variant names must not change.
 //!
+//! - `fault`: the faults and their parameters.
 //! - [`workload`]: the names of the Kubernetes workloads that a run can include.
 //! - [`from_plan`]: converts a plan file, which also runs in real-process mode, to a schedule.
 //! - [`scenario`]: situations that random faults almost never produce.
 //! - [`shrink`]: minimizes a failing schedule.
 
+mod fault;
 pub mod from_plan;
 pub mod scenario;
 pub mod shrink;
@@ -17,266 +19,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::fault::{Fault, JoinMode, MemberSelector, PartitionShape, TornWrites};
 use self::scenario::Scenario;
 use self::workload::{Workload, Workloads};
 use super::runtime::rng::RngStream;
 use crate::plan::fault::{Direction, Port};
-
-/// The member that a fault targets. It is resolved when the fault is injected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum MemberSelector {
-    /// The current leader, or member 0 if there is none.
-    Leader,
-    /// The n-th member that is not the leader.
-    Follower(u8),
-    /// The n-th member.
-    Member(u8),
-}
-
-/// Which writes that were not fsynced survive a power loss.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum TornWrites {
-    /// None of them.
-    Nothing,
-    /// A random subset of the 512-byte sectors.
-    Sectors,
-    /// The earlier writes but not the later ones.
-    Prefix,
-}
-
-/// The shape of a network partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum PartitionShape {
-    /// One member is isolated from all others in both directions.
-    Alone(MemberSelector),
-    /// One member receives nothing from the others.
-    Deaf(MemberSelector),
-    /// The others receive nothing from one member.
-    Mute(MemberSelector),
-    /// The leader and the largest possible minority are cut off from the rest.
-    LeaderInMinority,
-    /// Two halves are separated, and one member can reach both.
-    Bridge,
-    /// Each member can reach only its neighbours.
-    Ring,
-    /// Each direction of each link is cut at random.
-    Random,
-    /// Clients cannot reach a member, but its peers can.
-    ClientsOf(MemberSelector),
-}
-
-/// How a new member joins the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum JoinMode {
-    /// As a learner that is never promoted.
-    Learner,
-    /// As a learner that is promoted once it has caught up.
-    Promoted,
-    /// As a voter from the start.
-    Voter,
-}
-
-/// A fault that the simulation can inject.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Fault {
-    /// Kills a member's process, and restarts it when the fault ends.
-    Kill(MemberSelector),
-    /// Cuts the power of a member's machine.
-    Power {
-        who: MemberSelector,
-        /// Which unsynced writes its disk keeps.
-        torn: TornWrites,
-    },
-    /// Cuts the power of all members' machines at once.
-    PowerAll {
-        /// Which unsynced writes their disks keep.
-        torn: TornWrites,
-    },
-    /// Stops a member gracefully, and restarts it when the fault ends.
-    Stop(MemberSelector),
-    /// Pauses a member's process.
-    Pause(MemberSelector),
-    /// Cuts network links.
-    Partition(PartitionShape),
-    /// Alternately cuts and restores network links.
-    Flapping {
-        shape: PartitionShape,
-        /// The time between a cut and the following restore, and vice versa.
-        every_ms: u32,
-    },
-    /// Delays messages on all links.
-    Slow {
-        /// The maximum delay.
-        most_us: u32,
-    },
-    /// Delays messages to and from one member.
-    SlowMember {
-        who: MemberSelector,
-        /// The maximum delay.
-        most_us: u32,
-    },
-    /// Drops packets and duplicates calls on all links.
-    Lossy {
-        /// The loss rate in parts per million.
-        loss: u32,
-        /// The duplication rate in parts per million.
-        duplicate: u32,
-    },
-    /// Drops packets and duplicates calls to and from one member.
-    LossyMember {
-        who: MemberSelector,
-        /// The loss rate in parts per million.
-        loss: u32,
-        /// The duplication rate in parts per million.
-        duplicate: u32,
-    },
-    /// Delays messages to and from one member by a time within the given bounds.
-    DelayedMember {
-        who: MemberSelector,
-        /// The minimum delay.
-        least_us: u32,
-        /// The maximum delay.
-        most_us: u32,
-    },
-    /// Resets all connections of a member.
-    Reset(MemberSelector),
-    /// Slows down a member's disk.
-    SlowDisk {
-        who: MemberSelector,
-        /// The added latency for each batch of writes.
-        by_us: u32,
-    },
-    /// Fails the next fsync on a member's disk, and loses the data that it should have written. The
-    /// member is restarted when the fault ends.
-    SyncError(MemberSelector),
-    /// Fills a member's disk.
-    DiskFull(MemberSelector),
-    /// Flushes a member's storage engine at an arbitrary moment.
-    Flush(MemberSelector),
-    /// Steps a member's wall clock.
-    WallJump {
-        who: MemberSelector,
-        /// The size of the step, which may be negative.
-        by_ms: i64,
-    },
-    /// Makes a member's clock run fast or slow.
-    Drift {
-        who: MemberSelector,
-        /// How much faster the clock runs, in parts per million.
-        ppm: i32,
-    },
-    /// Transfers leadership to a member.
-    Transfer(MemberSelector),
-    /// Cuts a member's power and corrupts one byte of its WAL. A member that detects the corruption
-    /// correctly stays down.
-    BitRot(MemberSelector),
-    /// Compacts the MVCC history.
-    Compact,
-    /// Kills the agent of the n-th node, and restarts it when the fault ends. The node's pods keep
-    /// running.
-    AgentKill(u8),
-    /// Makes the container runtime of the n-th node unavailable until the fault ends. The node's
-    /// pods keep running.
-    RuntimeKill(u8),
-    /// Freezes the machine of the n-th node, including its pods.
-    NodeFreeze(u8),
-    /// Cuts the power of the n-th node. It comes back without pods when the fault ends.
-    NodeLoss(u8),
-    /// Isolates the n-th node from the servers.
-    NodeCut(u8),
-    /// Stalls a member's disk until the fault ends.
-    StalledDisk(MemberSelector),
-    /// Overloads a member's CPUs, so that each of its tasks may have to wait independently.
-    Busy {
-        who: MemberSelector,
-        /// The maximum wait.
-        most_us: u32,
-    },
-    /// Limits the bandwidth of one member's links.
-    NarrowMember {
-        who: MemberSelector,
-        /// The bandwidth of each link in kilobytes per second.
-        kbytes: u32,
-    },
-    /// Destroys a machine's disk. Its member is removed and replaced by a new one.
-    ReplaceMember(MemberSelector),
-    /// Removes a running member, which must notice its removal, and then replaces it with a new
-    /// one.
-    RemoveMember(MemberSelector),
-    /// Adds a member on a spare machine, and removes it when the fault ends.
-    AddMember(JoinMode),
-    /// Drops the packets of the connections to one port that a member receives or makes.
-    PortBlock {
-        who: MemberSelector,
-        port: Port,
-        direction: Direction,
-    },
-    /// Stops everything in a server but its store and its fitness monitor.
-    Hang(MemberSelector),
-    /// Starts a copy of the n-th node on another machine, and powers it off when the fault ends. The
-    /// copy must be refused, so no other fault may be active.
-    NodeCopy(u8),
-    /// Makes a disk acknowledge fsyncs without persisting the data, and cuts the machine's power
-    /// when the fault ends.
-    ///
-    /// No store can survive this. The fault exists to verify that the checks detect the loss, and
-    /// is never generated from a seed.
-    LyingDisk {
-        who: MemberSelector,
-        /// Which unsynced writes the disk keeps.
-        torn: TornWrites,
-    },
-}
-
-impl Fault {
-    /// Returns the name of the fault's kind, for reports.
-    pub const fn kind(&self) -> &'static str {
-        match self {
-            Self::Kill(_) => "kill",
-            Self::Power { .. } => "power",
-            Self::PowerAll { .. } => "power-all",
-            Self::Stop(_) => "stop",
-            Self::Pause(_) => "pause",
-            Self::Partition(_) => "partition",
-            Self::Flapping { .. } => "flapping",
-            Self::Slow { .. } => "slow",
-            Self::SlowMember { .. } => "slow-member",
-            Self::Lossy { .. } => "lossy",
-            Self::LossyMember { .. } => "lossy-member",
-            Self::DelayedMember { .. } => "delayed-member",
-            Self::Reset(_) => "reset",
-            Self::SlowDisk { .. } => "slow-disk",
-            Self::SyncError(_) => "disk-sync-error",
-            Self::DiskFull(_) => "disk-full",
-            Self::Flush(_) => "flush",
-            Self::WallJump { .. } => "wall-jump",
-            Self::Drift { .. } => "drift",
-            Self::Transfer(_) => "transfer",
-            Self::BitRot(_) => "disk-bit-rot",
-            Self::Compact => "compact",
-            Self::AgentKill(_) => "agent-kill",
-            Self::RuntimeKill(_) => "runtime-kill",
-            Self::NodeFreeze(_) => "node-freeze",
-            Self::NodeLoss(_) => "node-loss",
-            Self::NodeCut(_) => "node-cut",
-            Self::StalledDisk(_) => "disk-stall",
-            Self::Busy { .. } => "busy",
-            Self::NarrowMember { .. } => "narrow-member",
-            Self::ReplaceMember(_) => "replace-member",
-            Self::RemoveMember(_) => "remove-member",
-            Self::AddMember(_) => "add-member",
-            Self::PortBlock { .. } => "port-block",
-            Self::Hang(_) => "hang",
-            Self::NodeCopy(_) => "node-copy",
-            Self::LyingDisk { .. } => "power-lying-disk",
-        }
-    }
-}
 
 /// The event that a fault waits for once its scheduled time has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -453,11 +200,16 @@ impl Schedule {
             }
             let fault = random_fault(*rng.pick(&kinds), &mut rng);
             let on = match fault {
-                Fault::Power { .. } if rng.chance(500_000) => Trigger::Writing,
-                Fault::Kill(_) | Fault::Power { .. } | Fault::Pause(_) if rng.chance(200_000) => {
+                Fault::PowerLoss { .. } if rng.chance(500_000) => Trigger::Writing,
+                Fault::Crash(_) | Fault::PowerLoss { .. } | Fault::Pause(_)
+                    if rng.chance(200_000) =>
+                {
                     Trigger::VoteGranted
                 }
-                Fault::Kill(_) | Fault::Power { .. } | Fault::Pause(_) | Fault::Partition(_)
+                Fault::Crash(_)
+                | Fault::PowerLoss { .. }
+                | Fault::Pause(_)
+                | Fault::Partition(_)
                     if rng.chance(200_000) =>
                 {
                     Trigger::Elected
@@ -579,15 +331,15 @@ impl Schedule {
             let node = u8::try_from(rng.below(nodes.into())).unwrap_or(0);
             let server = MemberSelector::Follower(u8::try_from(rng.below(2)).unwrap_or(0));
             let fault = match rng.below(9) {
-                0 | 1 => Fault::AgentKill(node),
+                0 | 1 => Fault::AgentCrash(node),
                 2 => Fault::NodeFreeze(node),
-                3 => Fault::NodeLoss(node),
-                4 => Fault::NodeCut(node),
+                3 => Fault::NodePowerLoss(node),
+                4 => Fault::NodePartition(node),
                 // Clients can still reach the server, whose state is stale.
                 5 => Fault::Partition(PartitionShape::Alone(server)),
                 // The server reloads its caches while objects keep changing.
-                6 => Fault::Kill(server),
-                7 => Fault::RuntimeKill(node),
+                6 => Fault::Crash(server),
+                7 => Fault::RuntimeCrash(node),
                 // The leader's controllers resume long after others have taken over.
                 _ => Fault::Pause(MemberSelector::Leader),
             };
@@ -691,12 +443,12 @@ fn random_shape(rng: &mut RngStream) -> PartitionShape {
 fn random_fault(kind: u64, rng: &mut RngStream) -> Fault {
     let micros = |rng: &mut RngStream| *rng.pick(&[5_000, 50_000, 200_000, 600_000]);
     match kind {
-        0 => Fault::Kill(random_member(rng)),
-        1 => Fault::Power {
+        0 => Fault::Crash(random_member(rng)),
+        1 => Fault::PowerLoss {
             who: random_member(rng),
             torn: random_torn_writes(rng),
         },
-        2 => Fault::PowerAll {
+        2 => Fault::PowerLossAll {
             torn: random_torn_writes(rng),
         },
         3 => Fault::Stop(random_member(rng)),
@@ -706,47 +458,47 @@ fn random_fault(kind: u64, rng: &mut RngStream) -> Fault {
             shape: random_shape(rng),
             every_ms: *rng.pick(&[80, 300, 900, 1_700]),
         },
-        7 => Fault::Slow {
+        7 => Fault::DelayAll {
             most_us: micros(rng),
         },
-        8 => Fault::SlowMember {
+        8 => Fault::DelayUpTo {
             who: random_member(rng),
             most_us: micros(rng),
         },
-        9 => Fault::Lossy {
+        9 => Fault::LossAll {
             loss: *rng.pick(&[1_000, 30_000, 200_000]),
             duplicate: *rng.pick(&[0, 50_000, 300_000]),
         },
         10 => Fault::Reset(random_member(rng)),
-        11 => Fault::SlowDisk {
+        11 => Fault::DiskSlow {
             who: random_member(rng),
             by_us: micros(rng),
         },
-        12 => Fault::SyncError(random_member(rng)),
+        12 => Fault::FsyncEio(random_member(rng)),
         13 => Fault::DiskFull(random_member(rng)),
         14 => Fault::Flush(random_member(rng)),
         15 => {
             let by_ms = *rng.pick(&[30_000, 3_600_000, 200]);
-            Fault::WallJump {
+            Fault::ClockJump {
                 who: random_member(rng),
                 by_ms: if rng.chance(500_000) { by_ms } else { -by_ms },
             }
         }
-        16 => Fault::Drift {
+        16 => Fault::ClockDrift {
             who: random_member(rng),
             ppm: *rng.pick(&[-200_000, -1_000, 1_000, 200_000]),
         },
         17 => Fault::Transfer(random_member(rng)),
         18 => Fault::BitRot(random_member(rng)),
         19 => Fault::Compact,
-        20 => Fault::StalledDisk(random_member(rng)),
-        21 => Fault::NarrowMember {
+        20 => Fault::DiskStall(random_member(rng)),
+        21 => Fault::Bandwidth {
             who: random_member(rng),
             kbytes: *rng.pick(&[4, 32, 256]),
         },
         22 => Fault::ReplaceMember(random_member(rng)),
         23 => Fault::RemoveMember(random_member(rng)),
-        24 => Fault::Busy {
+        24 => Fault::Overload {
             who: random_member(rng),
             most_us: *rng.pick(&[2_000, 20_000, 300_000]),
         },
@@ -770,6 +522,11 @@ mod tests {
             assert_eq!(serde_json::from_str::<Schedule>(&text).unwrap(), schedule);
             kinds.extend(schedule.faults.iter().map(|entry| entry.fault.kind()));
         }
+        assert!(
+            kinds
+                .iter()
+                .all(|kind| crate::catalogue::find(kind).is_some())
+        );
         assert!(kinds.remove("port-block"));
         let mut faults = (0..50).flat_map(|seed| Schedule::with_nodes(seed * 8, time, 3).faults);
         assert!(faults.any(|entry| matches!(entry.fault, Fault::Hang(_))));

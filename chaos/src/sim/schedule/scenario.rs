@@ -15,34 +15,31 @@ const CLOCK_ERRORS_MS: [i64; 5] = [2 * HOUR_MS, -2 * HOUR_MS, 20_000, -20_000, 8
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scenario {
-    /// A node with a fenced pod is partitioned until the pod has failed over.
     Failover,
-    /// Everything but the leader's store hangs.
     Hang,
-    /// The leader's API port is blocked.
     ApiPort,
-    /// The leader's peer port is blocked.
     PeerPort,
-    /// A copy of a node starts beside the original.
     NodeCopy,
-    /// All nodes are partitioned, and return one by one.
     FullDisruption,
-    /// The store takes backups while leaders have wrong clocks and are partitioned.
     Backups,
 }
 
+/// Each scenario with its name and description.
+#[rustfmt::skip]
+pub const SCENARIOS: [(Scenario, &str, &str); 7] = [
+    (Scenario::Failover, "failover", "a node with a fenced pod is partitioned until the pod has failed over"),
+    (Scenario::Hang, "hang", "everything but the leader's store hangs"),
+    (Scenario::ApiPort, "api-port", "the leader's API port is blocked"),
+    (Scenario::PeerPort, "peer-port", "the leader's peer port is blocked"),
+    (Scenario::NodeCopy, "node-copy", "a copy of a node starts beside the original"),
+    (Scenario::FullDisruption, "full-disruption", "all nodes are partitioned, and return one by one"),
+    (Scenario::Backups, "backups", "the store takes backups while leaders have wrong clocks and are partitioned"),
+];
+
 impl Scenario {
     pub fn from_name(name: &str) -> Option<Self> {
-        Some(match name {
-            "failover" => Self::Failover,
-            "hang" => Self::Hang,
-            "api-port" => Self::ApiPort,
-            "peer-port" => Self::PeerPort,
-            "node-copy" => Self::NodeCopy,
-            "full-disruption" => Self::FullDisruption,
-            "backups" => Self::Backups,
-            _ => return None,
-        })
+        let mut all = SCENARIOS.into_iter();
+        all.find_map(|(scenario, known, _)| (known == name).then_some(scenario))
     }
 
     /// Returns the scenario with which a seed begins.
@@ -72,13 +69,19 @@ impl Scenario {
         };
         let faults = match self {
             Self::Backups => return add_wrong_clocks(schedule),
-            Self::Failover => vec![fault_at(10_000, Fault::NodeCut(node), 24_000)],
+            Self::Failover => vec![fault_at(10_000, Fault::NodePartition(node), 24_000)],
             Self::Hang => vec![fault_at(8_000, Fault::Hang(MemberSelector::Leader), 12_000)],
             Self::ApiPort => vec![fault_at(8_000, block(Port::Api), 12_000)],
             Self::PeerPort => vec![fault_at(8_000, block(Port::Peer), 12_000)],
             Self::NodeCopy => vec![fault_at(10_000, Fault::NodeCopy(node), 10_000)],
             Self::FullDisruption => (0..schedule.knobs.nodes)
-                .map(|n| fault_at(10_000, Fault::NodeCut(n), 12_000 + 3_000 * u64::from(n % 3)))
+                .map(|n| {
+                    fault_at(
+                        10_000,
+                        Fault::NodePartition(n),
+                        12_000 + 3_000 * u64::from(n % 3),
+                    )
+                })
                 .collect(),
         };
         let ends = faults.iter().map(|entry| entry.at_ms + entry.for_ms);
@@ -111,7 +114,7 @@ const fn fault_at(at_ms: u64, fault: Fault, for_ms: u64) -> ScheduledFault {
 /// One leader has a wrong clock for 15 s. A second one gets it too, and is then partitioned.
 fn add_wrong_clocks(schedule: &mut Schedule) {
     let by_ms = CLOCK_ERRORS_MS[(schedule.seed / 8 % 5) as usize];
-    let jump = |who, by_ms| Fault::WallJump { who, by_ms };
+    let jump = |who, by_ms| Fault::ClockJump { who, by_ms };
     let member = MemberSelector::Member((schedule.seed % 3) as u8);
     let partition = Fault::Partition(PartitionShape::Alone(MemberSelector::Leader));
     let faults = [
