@@ -1,15 +1,16 @@
-//! `kontiki apply --atomic`: applies manifests in one transaction.
+//! `kontiki apply`: applies manifests in one transaction.
 
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use kontiki_base::object::Gvk;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::manifests;
 use kontiki_cluster::client::rest::KubeArgs;
 use kontiki_proto::api;
 use kontiki_registry::json::{list_at, str_at};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::discovery::resource_types;
 use crate::transact::commit;
@@ -31,9 +32,9 @@ const FIRST_KINDS: [&str; 10] = [
 /// Arguments of `kontiki apply`.
 #[derive(Debug, Args)]
 pub struct ApplyArgs {
-    /// Apply all objects or none. Required; `kubectl apply` applies objects one by one
-    #[arg(long, required = true)]
-    atomic: bool,
+    /// Earlier versions required this flag. Every apply is atomic
+    #[arg(long = "atomic", hide = true)]
+    _atomic: bool,
 
     /// YAML or JSON file, a directory of them, or - for standard input. Can be repeated
     #[arg(short, long, value_name = "PATH", required = true)]
@@ -57,6 +58,9 @@ pub struct ApplyArgs {
 
     #[command(flatten)]
     kube: KubeArgs,
+
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub async fn run(args: &ApplyArgs) -> Result<()> {
@@ -85,13 +89,21 @@ pub async fn run(args: &ApplyArgs) -> Result<()> {
         committed = committed.with_context(|| describe(object));
     }
     let response = committed?;
+    let mut results = Vec::new();
     for (object, result) in objects.iter().zip(&response.objects) {
         let outcome = match result.revision == response.revision {
-            _ if args.dry_run => "valid (dry run)",
+            _ if args.dry_run => "valid",
             true => "applied",
             false => "unchanged",
         };
-        println!("{} {outcome}", describe(object));
+        let suffix = if args.dry_run { " (dry run)" } else { "" };
+        args.output
+            .progress(format!("{} {outcome}{suffix}", describe(object)));
+        results.push(json!({
+            "kind": object["kind"],
+            "name": object["metadata"]["name"],
+            "outcome": outcome,
+        }));
         if has_client_side_manager(result) {
             eprintln!(
                 "warning: {} keeps the fields that `kubectl apply` has set; upgrade the servers, \
@@ -100,7 +112,7 @@ pub async fn run(args: &ApplyArgs) -> Result<()> {
             );
         }
     }
-    Ok(())
+    args.output.finish(&results)
 }
 
 fn read_objects(args: &ApplyArgs) -> Result<Vec<Value>> {
@@ -212,8 +224,6 @@ fn has_client_side_manager(result: &api::Object) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

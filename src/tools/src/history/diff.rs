@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use clap::Args;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::moment::Moment;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::args::{self, ReadArgs};
 use super::client::{Change, HistoryClient};
@@ -29,6 +30,9 @@ pub struct DiffArgs {
     /// Include statuses, and the objects that controllers own
     #[arg(long)]
     routine: bool,
+
+    #[command(flatten)]
+    output: OutputArgs,
 
     #[command(flatten)]
     read: ReadArgs,
@@ -75,7 +79,8 @@ pub async fn run(args: &DiffArgs) -> Result<()> {
         show_secrets: args.read.show_secrets,
     };
     let mut is_same = true;
-    for (id, sum) in sums {
+    let mut differences = Vec::new();
+    for (id, mut sum) in sums {
         let hunks = render::diff(&sum.before, &sum.after, options)?;
         if hunks.is_empty() {
             continue;
@@ -86,11 +91,24 @@ pub async fn run(args: &DiffArgs) -> Result<()> {
             (_, Value::Null) => "deleted",
             _ => "changed",
         };
+        if args.output.is_json() {
+            if !options.show_secrets {
+                render::hide_secret(&mut sum.before, &mut sum.after);
+            }
+            differences.push(json!({
+                "object": id,
+                "change": verb,
+                "users": sum.users,
+                "before": sum.before,
+                "after": sum.after,
+            }));
+            continue;
+        }
         let users = Vec::from_iter(sum.users).join(", ");
         render::print(&format!("--- {id}\n+++ {id} ({verb} by {users})\n{hunks}"))?;
     }
     if is_same {
         eprintln!("no differences");
     }
-    Ok(())
+    args.output.finish(&differences)
 }

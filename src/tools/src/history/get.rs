@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
+use kontiki_cluster::cli::format_table;
 use kontiki_cluster::client::rest::{Method, error_for_status};
 use kontiki_cluster::moment::Moment;
 use kontiki_registry::json::{list_at, list_mut, remove_at, str_at};
@@ -92,7 +93,7 @@ pub async fn run(args: &GetArgs) -> Result<()> {
     }
     render::print(&match args.output {
         Output::Table | Output::Wide => {
-            format_table(&document, args.output == Output::Wide, namespace.is_empty())
+            format_objects(&document, args.output == Output::Wide, namespace.is_empty())
         }
         Output::Yaml => yaml_serde::to_string(clean_up(&mut document, args))?,
         Output::Json => format!("{:#}\n", clean_up(&mut document, args)),
@@ -124,7 +125,7 @@ fn clean_up<'a>(document: &'a mut Value, args: &GetArgs) -> &'a Value {
     document
 }
 
-fn format_table(table: &Value, is_wide: bool, all_namespaces: bool) -> String {
+fn format_objects(table: &Value, is_wide: bool, all_namespaces: bool) -> String {
     let columns = list_at(table, &["columnDefinitions"]);
     let rows = list_at(table, &["rows"]);
     let namespace = |row| str_at(row, &["object", "metadata", "namespace"]).to_owned();
@@ -136,7 +137,8 @@ fn format_table(table: &Value, is_wide: bool, all_namespaces: bool) -> String {
         first.chain(shown.map(|(cell, _)| cell)).collect()
     };
     let titles = columns.iter().map(|c| str_at(c, &["name"]).to_uppercase());
-    let mut lines = vec![to_line("NAMESPACE".into(), titles.collect())];
+    let header: Vec<String> = to_line("NAMESPACE".into(), titles.collect());
+    let mut lines = Vec::new();
     for row in rows {
         let cells = list_at(row, &["cells"]).iter().map(|cell| match cell {
             Value::String(text) => text.clone(),
@@ -145,5 +147,5 @@ fn format_table(table: &Value, is_wide: bool, all_namespaces: bool) -> String {
         });
         lines.push(to_line(namespace(row), cells.collect()));
     }
-    render::table(&lines)
+    format_table(header, lines)
 }

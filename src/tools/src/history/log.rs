@@ -1,7 +1,8 @@
 //! `kontiki history`: lists changes, with their times, users and diffs.
 
 use anyhow::Result;
-use clap::{Args, ValueEnum};
+use clap::Args;
+use kontiki_cluster::cli::{OutputArgs, format_table};
 use kontiki_cluster::moment::Moment;
 
 use super::args::{self, ReadArgs};
@@ -32,20 +33,11 @@ pub struct HistoryArgs {
     #[arg(long)]
     routine: bool,
 
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    #[command(flatten)]
+    output: OutputArgs,
 
     #[command(flatten)]
     read: ReadArgs,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Output {
-    /// Diffs for one object, and a table otherwise
-    Text,
-    /// A JSON array of changes
-    Json,
 }
 
 pub async fn run(args: &HistoryArgs) -> Result<()> {
@@ -71,31 +63,32 @@ pub async fn run(args: &HistoryArgs) -> Result<()> {
     if has_more {
         eprintln!("there are earlier changes: raise --last to see them");
     }
-    match args.output {
-        Output::Json => print_json(changes, args.read.show_secrets),
-        Output::Text if changes.is_empty() => {
-            let scope = match target.namespace.as_str() {
-                "" => String::new(),
-                namespace => format!(" in namespace {namespace}"),
-            };
-            let hint = if args.routine {
-                ""
-            } else {
-                "; --routine shows more"
-            };
-            let since = range.since.unwrap_or(client.complete_since);
-            let kinds = if target.resource.is_empty() {
-                " to the kinds that you may list"
-            } else {
-                ""
-            };
-            eprintln!("no changes{kinds}{scope} since {since:.0}{hint}");
-            Ok(())
-        }
-        Output::Text if target.name.is_empty() => render::print(&format_table(&changes)),
-        Output::Text => changes
+    if args.output.is_json() {
+        print_json(changes, args.read.show_secrets)
+    } else if changes.is_empty() {
+        let scope = match target.namespace.as_str() {
+            "" => String::new(),
+            namespace => format!(" in namespace {namespace}"),
+        };
+        let hint = if args.routine {
+            ""
+        } else {
+            "; --routine shows more"
+        };
+        let since = range.since.unwrap_or(client.complete_since);
+        let kinds = if target.resource.is_empty() {
+            " to the kinds that you may list"
+        } else {
+            ""
+        };
+        eprintln!("no changes{kinds}{scope} since {since:.0}{hint}");
+        Ok(())
+    } else if target.name.is_empty() {
+        render::print(&format_changes(&changes))
+    } else {
+        changes
             .iter()
-            .try_for_each(|change| print_diff(change, args)),
+            .try_for_each(|change| print_diff(change, args))
     }
 }
 
@@ -106,8 +99,8 @@ fn print_json(mut changes: Vec<Change>, show_secrets: bool) -> Result<()> {
     render::print(&format!("{}\n", serde_json::to_string_pretty(&changes)?))
 }
 
-fn format_table(changes: &[Change]) -> String {
-    let header = ["REVISION", "TIME", "USER", "CHANGE", "OBJECT"].map(String::from);
+fn format_changes(changes: &[Change]) -> String {
+    let header = ["REVISION", "TIME", "USER", "CHANGE", "OBJECT"];
     let rows = changes.iter().map(|change| {
         vec![
             change.revision.to_string(),
@@ -117,7 +110,7 @@ fn format_table(changes: &[Change]) -> String {
             change.id.to_string(),
         ]
     });
-    render::table(&Vec::from_iter([header.into()].into_iter().chain(rows)))
+    format_table(header, rows)
 }
 
 fn print_diff(change: &Change, args: &HistoryArgs) -> Result<()> {

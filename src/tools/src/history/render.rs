@@ -1,4 +1,4 @@
-//! Prints objects, diffs and tables. No text from the cluster reaches the terminal unescaped.
+//! Prints objects and diffs. No text from the cluster reaches the terminal unescaped.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
@@ -92,34 +92,6 @@ pub(super) fn diff(before: &Value, after: &Value, options: DiffOptions) -> Resul
     Ok(text.lines().map(format_line).collect())
 }
 
-/// Formats rows as left-aligned columns. The first row is the header.
-pub(super) fn table(rows: &[Vec<String>]) -> String {
-    let escape = |cell: &String| {
-        let escape_control = |c: char| match c.is_control() {
-            true => c.escape_default().to_string(),
-            false => c.to_string(),
-        };
-        cell.chars().map(escape_control).collect::<String>()
-    };
-    let rows: Vec<Vec<String>> = rows
-        .iter()
-        .map(|row| row.iter().map(escape).collect())
-        .collect();
-    let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column));
-        cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
-    let format_row = |row: &Vec<String>| {
-        let pad = |(cell, width): (&String, &usize)| {
-            format!("{cell}{}", " ".repeat(width + 3 - cell.chars().count()))
-        };
-        let line: String = row.iter().zip(&widths).map(pad).collect();
-        format!("{}\n", line.trim_end())
-    };
-    rows.iter().map(format_row).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -153,8 +125,7 @@ mod tests {
     fn control_characters_are_escaped() {
         let text = "a\x1b[2J\nb\u{9b}";
         let object = json!({ "data": text });
-        let printed = diff(&Value::Null, &object, DiffOptions::default()).unwrap()
-            + &table(&[vec![text.into()]]);
+        let printed = diff(&Value::Null, &object, DiffOptions::default()).unwrap();
         assert!(printed.contains("[2J"));
         assert!(!printed.contains("\x1b[2J") && !printed.contains('\u{9b}'));
     }

@@ -3,6 +3,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::rest::{ApiError, KubeArgs, KubeClient, Method};
 use kontiki_registry::authz::{Target, User};
 use kontiki_registry::json::{list_at, str_at};
@@ -65,6 +66,9 @@ pub(super) struct ForbiddenArgs {
 
     #[command(flatten)]
     kube: KubeArgs,
+
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub(super) async fn run(args: &ForbiddenArgs) -> Result<()> {
@@ -129,46 +133,56 @@ pub(super) async fn run(args: &ForbiddenArgs) -> Result<()> {
             &json!({"spec": spec}),
         )
         .await?;
-    let allowed = review["status"]["allowed"] == true;
-    let reason = review["status"]["reason"]
-        .as_str()
-        .map(|reason| format!(": {reason}"))
-        .unwrap_or_default();
-    println!(
-        "{} {} {}{reason}",
-        user.name,
-        if allowed { "may" } else { "may not" },
-        advice::describe_request(verb, target)
-    );
-    if allowed {
-        println!(
-            "If the request still gets 403, admission is rejecting it, and the error message \
-             names the quota, policy or webhook."
-        );
-        return Ok(());
+    let status = &review["status"];
+    let allowed = status["allowed"] == true;
+    let request = advice::describe_request(verb, target);
+    let advice = advise(&kube, status, &user, verb, target).await?;
+    let report = json!({
+        "user": user.name,
+        "groups": user.groups,
+        "request": request,
+        "allowed": allowed,
+        "reason": status["reason"],
+        "advice": advice,
+    });
+    args.output.print(&report, || {
+        let may = if allowed { "may" } else { "may not" };
+        let reason = status["reason"]
+            .as_str()
+            .map(|reason| format!(": {reason}"))
+            .unwrap_or_default();
+        format!("{} {may} {request}{reason}\n{advice}", user.name)
+    })
+}
+
+/// Returns what the user can do about a request whose access review has this `status`.
+async fn advise(
+    kube: &KubeClient,
+    status: &Value,
+    user: &User,
+    verb: &str,
+    target: Target<'_>,
+) -> Result<String> {
+    if status["allowed"] == true {
+        let hint = "If the request still gets 403, admission is rejecting it, and the error \
+                    message names the quota, policy or webhook.";
+        return Ok(hint.into());
     }
-    if review["status"]["denied"] == true {
-        let failure = review["status"]["evaluationError"].as_str();
+    if status["denied"] == true {
+        let failure = status["evaluationError"].as_str();
         let cause = failure.unwrap_or("an authorization webhook denies it");
-        println!("No role can allow this request: {cause}.");
-        return Ok(());
+        return Ok(format!("No role can allow this request: {cause}."));
     }
-    println!("Groups: {}", user.groups.join(", "));
-    match list_rbac(&kube).await {
-        Ok(roles) => print!("{}", roles.advise(&user, verb, target)),
-        Err(error)
-            if error
-                .downcast_ref::<ApiError>()
-                .is_some_and(|api_error| api_error.code == 403) =>
-        {
-            println!(
-                "You are not allowed to list all roles and bindings. For details, ask an \
-                 administrator to run this command with --as and --as-group."
-            );
+    let details = match list_rbac(kube).await {
+        Ok(roles) => roles.advise(user, verb, target),
+        Err(error) if matches!(error.downcast_ref(), Some(ApiError { code: 403, .. })) => {
+            "You are not allowed to list all roles and bindings. For details, ask an \
+             administrator to run this command with --as and --as-group."
+                .into()
         }
         Err(error) => return Err(error),
-    }
-    Ok(())
+    };
+    Ok(format!("Groups: {}\n{details}", user.groups.join(", ")))
 }
 
 /// Returns the user to check, with the groups that the server would add.

@@ -1,7 +1,8 @@
 //! `kontiki why leader`: shows the store's election history, with the cause of each election.
 
 use anyhow::Result;
-use clap::{Args, ValueEnum};
+use clap::Args;
+use kontiki_cluster::cli::{OutputArgs, write_out_alias};
 use kontiki_cluster::client::elections::collect_observations;
 use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_store::election_report::{
@@ -9,6 +10,7 @@ use kontiki_store::election_report::{
 };
 
 #[derive(Debug, Args)]
+#[command(mut_arg("output", write_out_alias))]
 pub(super) struct LeaderArgs {
     #[command(flatten)]
     remote: RemoteArgs,
@@ -17,17 +19,8 @@ pub(super) struct LeaderArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 5)]
     last: usize,
 
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = WriteOut::Text)]
-    write_out: WriteOut,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum WriteOut {
-    /// Human-readable text
-    Text,
-    /// JSON with the keys `elections`, `replacements`, `undecided` and `silent`
-    Json,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub(super) async fn run(args: &LeaderArgs) -> Result<()> {
@@ -38,11 +31,7 @@ pub(super) async fn run(args: &LeaderArgs) -> Result<()> {
         let skip = history.elections.len().saturating_sub(args.last);
         history.elections.drain(..skip);
     }
-    match args.write_out {
-        WriteOut::Text => print!("{}", format_report(&history)),
-        WriteOut::Json => println!("{}", serde_json::to_string_pretty(&history)?),
-    }
-    Ok(())
+    args.output.print(&history, || format_report(&history))
 }
 
 fn display_name(member: &MemberRef) -> String {

@@ -44,7 +44,7 @@ enum Subject {
     /// Examples:
     ///
     ///   kontiki why leader --endpoints http://10.0.0.1:2379
-    ///   kontiki why leader --last 0 -w json | jq '.elections[] | {term, cause, leaderless_ms}'
+    ///   kontiki why leader --last 0 -o json | jq '.elections[] | {term, cause, leaderless_ms}'
     #[command(verbatim_doc_comment)]
     Leader(leader::LeaderArgs),
     /// Explain a workload's replica count

@@ -9,6 +9,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use kontiki_base::env::Env as _;
 use kontiki_base::object::ObjectKey;
+use kontiki_cluster::cli::{OutputArgs, write_out_alias};
 use kontiki_cluster::client::rest::{ApiError, KubeArgs, KubeClient};
 use kontiki_control::cluster_state::Change;
 use kontiki_control::scheduler::diagnosis::{Diagnosis, REQUIRED_KINDS, diagnose};
@@ -21,6 +22,7 @@ const DEFAULT_MAX_NODES: usize = 20;
 
 /// Arguments of `kontiki why pending`.
 #[derive(Debug, Args)]
+#[command(mut_arg("output", write_out_alias))]
 pub(super) struct PendingArgs {
     /// Pod to explain (NAME or pod/NAME)
     #[arg(value_parser = parse_pod_name)]
@@ -30,15 +32,8 @@ pub(super) struct PendingArgs {
     #[arg(long)]
     all: bool,
 
-    /// Output format
-    #[arg(
-        short = 'w',
-        long,
-        value_name = "FORMAT",
-        default_value = "simple",
-        value_parser = ["simple", "json"]
-    )]
-    write_out: String,
+    #[command(flatten)]
+    output: OutputArgs,
 
     #[command(flatten)]
     kube: KubeArgs,
@@ -81,41 +76,29 @@ pub(super) async fn run(args: &PendingArgs) -> Result<()> {
         kontiki_apiserver::device_selector,
         SystemEnv::new().now_wall(),
     );
-    if args.write_out == "json" {
-        let nodes: Vec<_> = diagnosis
-            .nodes
-            .iter()
-            .map(|verdict| json!({ "node": verdict.node, "because": verdict.reasons }))
-            .collect();
-        let change = diagnosis.smallest_change.map(|r| {
-            json!({
-                "node": r.node,
-                "changes": r.changes.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            })
-        });
-        println!(
-            "{:#}",
-            json!({
-                "pod": key.to_string(),
-                "summary": diagnosis.summary,
-                "nodes": nodes,
-                "smallest_change": change,
-            })
-        );
+    let nodes = diagnosis
+        .nodes
+        .iter()
+        .map(|verdict| json!({ "node": verdict.node, "because": verdict.reasons }));
+    let change = diagnosis.smallest_change.as_ref().map(|r| {
+        json!({
+            "node": r.node,
+            "changes": r.changes.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        })
+    });
+    let report = json!({
+        "pod": key.to_string(),
+        "summary": diagnosis.summary,
+        "nodes": Vec::from_iter(nodes),
+        "smallest_change": change,
+    });
+    let max_nodes = if args.all {
+        usize::MAX
     } else {
-        print!(
-            "{}",
-            format_diagnosis(
-                &diagnosis,
-                if args.all {
-                    usize::MAX
-                } else {
-                    DEFAULT_MAX_NODES
-                }
-            )
-        );
-    }
-    Ok(())
+        DEFAULT_MAX_NODES
+    };
+    args.output
+        .print(&report, || format_diagnosis(&diagnosis, max_nodes))
 }
 
 async fn load_cluster_state(kube: &KubeClient) -> Result<ClusterState> {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
 use kontiki_control::autoscale::hpa::{Entry, Journal};
 use serde_json::{Value, json};
@@ -26,6 +27,9 @@ pub(super) struct ScaleArgs {
     /// with these fields, or a complete manifest
     #[arg(long, value_name = "FILE", conflicts_with = "last")]
     replay: Option<PathBuf>,
+
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub(super) async fn run(args: &ScaleArgs) -> Result<()> {
@@ -42,30 +46,29 @@ pub(super) async fn run(args: &ScaleArgs) -> Result<()> {
         .context("cannot parse the autoscaler's decisions")?;
     let kind = str_or_empty(&spec["scaleTargetRef"]["kind"]);
     let target = str_or_empty(&spec["scaleTargetRef"]["name"]);
-    println!(
+    args.output.progress(format!(
         "{name} keeps {kind}/{target} between {} and {} replicas. Times are UTC.",
         spec["minReplicas"], spec["maxReplicas"]
-    );
+    ));
     let Some(end) = journal.0.back().map(|entry| entry.until_ms) else {
-        println!(
+        args.output.progress(
             "No decisions yet. They are kept in the leader's memory, and either the leader or the \
-             autoscaler is new."
+             autoscaler is new.",
         );
-        return Ok(());
+        return args
+            .output
+            .finish(&json!({ "name": name, "decisions": [] }));
     };
     if let Some(file) = &args.replay {
         let patched_spec = dry_run_patch(&kube, &path, spec, file)
             .await
             .with_context(|| format!("cannot replay {}", file.display()))?;
-        print!(
-            "{}",
-            format_comparison(
-                &journal.replica_timeline(),
-                &journal.replay(&serde_json::from_value(patched_spec)?),
-                end
-            )
-        );
-        return Ok(());
+        let actual = journal.replica_timeline();
+        let replayed = journal.replay(&serde_json::from_value(patched_spec)?);
+        let report = json!({ "name": name, "actual": actual, "replayed": replayed });
+        return args
+            .output
+            .print(&report, || format_comparison(&actual, &replayed, end));
     }
     let entries = merge_repeated(journal);
     let skip = if args.last == 0 {
@@ -73,11 +76,10 @@ pub(super) async fn run(args: &ScaleArgs) -> Result<()> {
     } else {
         entries.len().saturating_sub(args.last)
     };
-    entries
-        .iter()
-        .skip(skip)
-        .for_each(|entry| print!("{}", format_entry(entry)));
-    Ok(())
+    let entries = &entries[skip..];
+    let report = json!({ "name": name, "decisions": entries });
+    args.output
+        .print(&report, || entries.iter().map(format_entry).collect())
 }
 
 fn str_or_empty(value: &Value) -> &str {
