@@ -6,15 +6,20 @@
 pub(crate) mod args;
 pub(crate) mod verify;
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use kontiki_base::env::Env;
-use kontiki_proto::env::{SystemEnv, terminated};
+use kontiki_proto::env::{SystemEnv, watch_termination};
 use kontiki_server::store_runtime::{StoreRuntime, reload_on_hangup, wait_for_failure};
 use kontiki_store::flags::apply;
 
 use self::args::StoreArgs;
+
+/// How long a store that is terminated while it starts may take to finish starting.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Runs the store until the process is terminated.
 pub(crate) async fn run(args: &StoreArgs) -> Result<()> {
@@ -29,7 +34,18 @@ pub(crate) async fn run(args: &StoreArgs) -> Result<()> {
     let parent = data_dir.parent().unwrap_or(&data_dir);
     std::fs::create_dir_all(parent)
         .with_context(|| format!("--data-dir: cannot create {}", parent.display()))?;
-    let (_store_runtime, store) = StoreRuntime::start(applied.config).await?;
+    // Clients can see that the store is ready before `start` returns.
+    let mut terminated = pin!(watch_termination());
+    let mut starting = Box::pin(StoreRuntime::start(applied.config));
+    let (_store_runtime, store) = tokio::select! {
+        started = &mut starting => started?,
+        () = &mut terminated => {
+            let started = tokio::time::timeout(STARTUP_GRACE_PERIOD, starting).await;
+            let (_store_runtime, store) = started.context("terminated while starting")??;
+            store.shutdown().await;
+            return Ok(());
+        }
+    };
     tracing::info!(
         name,
         clients = ?store.listen_addrs(),
@@ -37,7 +53,7 @@ pub(crate) async fn run(args: &StoreArgs) -> Result<()> {
         "serving etcd v3"
     );
     tokio::select! {
-        () = terminated() => {}
+        () = terminated => {}
         () = reload_on_hangup(&store) => {}
         reason = wait_for_failure(&store) => bail!("the store stopped: {reason}"),
     }
