@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand};
 use kontiki_bench::command::BenchArgs;
 use kontiki_bench::demo::DemoArgs;
 use kontiki_chaos::cli::ChaosArgs;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::config::agent::AgentArgs;
 use kontiki_cluster::config::server::ServerArgs;
 use kontiki_cluster::doctor::command::DoctorArgs;
@@ -26,6 +27,7 @@ use kontiki_tools::proto_export::ProtoCommand;
 use kontiki_tools::why::WhyArgs;
 
 use super::ca::CaCommand;
+use super::help::{CHAOS_GROUPS, Grouped as _, ROOT_GROUPS};
 use super::machine::MachineCommand;
 use super::manifest::Manifest;
 use super::member::MemberCommand;
@@ -34,16 +36,22 @@ use super::snapshot::args::SnapshotArgs;
 use super::status::StatusArgs;
 use super::store::args::StoreArgs;
 use super::store::verify::VerifyArgs;
+use super::support_bundle::SupportBundleArgs;
 use super::token::TokenCommand;
 use super::upgrade::UpgradeCommand;
+use super::version::{Version, VersionArgs};
 
 pub(crate) const DEFAULT_LOG_FILTER: &str = "info,openraft=error,\
     openraft::raft::api::management=off,fuser=error,fuser::reply=off,\
     object_store=warn,opentelemetry=warn";
 
+pub(crate) const CONVENTIONS: &str = "Commands that report something take `-o json`. Write a \
+    DURATION with its units, as in `90s`, `1h30m` or `7d`.";
+
 /// Kubernetes in one binary, with a highly available control plane and a built-in Raft store
 #[derive(Debug, Parser)]
-#[command(version, propagate_version = true, arg_required_else_help = true)]
+#[command(version = Version::client().to_string(), propagate_version = true)]
+#[command(arg_required_else_help = true, grouped = ROOT_GROUPS, after_help = CONVENTIONS)]
 pub(crate) struct Cli {
     /// The command to run.
     #[command(subcommand)]
@@ -82,8 +90,8 @@ pub(crate) enum Command {
     Down(DownArgs),
     /// Show the cluster's members, nodes and problems
     ///
-    /// Uses the cluster of `kontiki up` if one is running, otherwise the kubeconfig's. Needs only
-    /// one running server. Exits with 1 if there is a problem.
+    /// Uses the cluster of `kontiki up` if one is running and KUBECONFIG is not set, otherwise the
+    /// kubeconfig's. Needs only one running server. Exits with 1 if there is a problem.
     Status(StatusArgs),
     /// Check this machine's kernel, runtime, network, firewall, clock and backup target
     ///
@@ -146,6 +154,7 @@ pub(crate) enum Command {
     /// Explain a forbidden request, a leader election, a scaling decision or a pending pod
     Why(WhyArgs),
     /// Inject faults into a cluster and check that its guarantees hold
+    #[command(grouped = CHAOS_GROUPS)]
     Chaos(ChaosArgs),
     /// Benchmark the scheduler, a Kubernetes cluster or an etcd v3 store
     Bench(BenchArgs),
@@ -164,6 +173,26 @@ pub(crate) enum Command {
     Image(ImageArgs),
     /// Save, inspect, restore and import snapshots of the store
     Snapshot(Box<SnapshotArgs>),
+    /// Collect diagnostics into an archive for a bug report
+    ///
+    /// The archive has each server's version, status, members, elections, health checks and
+    /// metrics; the nodes, events and summaries of the pods; and this machine's configuration,
+    /// `doctor` findings and recent logs. What cannot be collected in time is listed in errors.txt.
+    ///
+    /// Secrets, ConfigMaps, key files, container logs, annotations, and the commands and
+    /// environment variables of pods are left out. Anything in logs and events that looks like a
+    /// credential is replaced. Names, addresses and other messages remain, so read the archive
+    /// before you publish it.
+    SupportBundle(SupportBundleArgs),
+    /// Print the completion script for a shell
+    ///
+    /// For bash, add `source <(kontiki completion bash)` to ~/.bashrc.
+    Completion {
+        /// Shell that will run the script
+        shell: clap_complete::Shell,
+    },
+    /// Show the version, commit and build profile of this binary and of the server
+    Version(VersionArgs),
 }
 
 /// Arguments of `kontiki store`, which runs a member unless a subcommand is given.
@@ -208,6 +237,8 @@ pub(crate) enum ConfigCommand {
         /// `install` does. This creates the audit log if it is missing
         #[arg(long)]
         files: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
 }
 

@@ -1,8 +1,12 @@
 //! `kontiki config check`: validates a configuration file and explains its settings.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, Result, ensure};
+use clap::Arg;
 use kontiki_cluster::config::check::check_server_files;
 use kontiki_cluster::config::file::{ConfigFile, SECTIONS, Settings};
+use yaml_serde::Value;
 
 use super::cli::{Command, ConfigCommand};
 use super::run_or_install::RunOrInstall;
@@ -14,9 +18,11 @@ pub(crate) async fn run(command: &ConfigCommand) -> Result<()> {
         file: path,
         all,
         files,
+        output,
     } = command;
     let file = ConfigFile::read(path)?;
     let mut lines = Vec::new();
+    let mut report = BTreeMap::new();
     for section in SECTIONS {
         let Some(settings) = file.section(section) else {
             continue;
@@ -47,6 +53,13 @@ pub(crate) async fn run(command: &ConfigCommand) -> Result<()> {
         }
         lines.push(format!("{section}:"));
         lines.extend(explain_section(section, settings, *all)?);
+        let mut shown = if *all {
+            default_settings(section)
+        } else {
+            Settings::new()
+        };
+        shown.extend(settings.clone());
+        report.insert(section, shown);
     }
     ensure!(
         !lines.is_empty(),
@@ -58,12 +71,30 @@ pub(crate) async fn run(command: &ConfigCommand) -> Result<()> {
     } else {
         "The files that it refers to were not checked: add --files"
     };
-    println!(
-        "# {} is valid. {scope}.\n{}",
-        path.display(),
-        lines.join("\n")
-    );
-    Ok(())
+    output.print(&report, || {
+        format!(
+            "# {} is valid. {scope}.\n{}",
+            path.display(),
+            lines.join("\n")
+        )
+    })
+}
+
+/// Returns all documented settings of a section. Those without a fixed default are null.
+fn default_settings(section: &str) -> Settings {
+    let default = |flag: &Arg| match default_text(flag) {
+        text if text.is_empty() => Value::Null,
+        text => text.into(),
+    };
+    settings::setting_flags(&parse::section_command(section))
+        .filter(|(_, flag)| !flag.is_hide_set())
+        .map(|(name, flag)| (Value::from(name), default(flag)))
+        .collect()
+}
+
+fn default_text(flag: &Arg) -> String {
+    let values = flag.get_default_values().iter();
+    Vec::from_iter(values.map(|value| value.to_string_lossy())).join(",")
 }
 
 /// Returns the YAML lines of a section, with each flag's help text as a comment.
@@ -74,15 +105,10 @@ fn explain_section(
 ) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for (name, flag) in settings::setting_flags(&parse::section_command(section)) {
-        let defaults: Vec<_> = flag
-            .get_default_values()
-            .iter()
-            .map(|value| value.to_string_lossy())
-            .collect();
         let line = match settings.get(name) {
             Some(value) => format!("  {name}: {}", serde_json::to_string(value)?),
             None if include_defaults && !flag.is_hide_set() => {
-                format!("  # {name}: {}", defaults.join(","))
+                format!("  # {name}: {}", default_text(flag))
             }
             None => continue,
         };

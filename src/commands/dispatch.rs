@@ -12,11 +12,20 @@ use kontiki_tools::{history, login, why};
 
 use super::cli::{Command, StoreCommand};
 use super::run_or_install::RunOrInstall::{Install, Run};
-use super::{chaos, config, member, parse, snapshot, status, store};
+use super::{
+    chaos, completion, config, member, parse, snapshot, status, store, support_bundle, version,
+};
 
 /// Runs a command and returns its exit code. A non-zero code means that the command ran, but the
 /// check that it performs failed.
 pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result<u8> {
+    version::BUILD.set_current();
+    if matches!(
+        command,
+        Command::Server(Install(..)) | Command::Agent(Install(..)) | Command::Bench(_)
+    ) {
+        version::warn_if_unoptimized();
+    }
     match command {
         Command::Up(args) => up::run(&args, otlp_endpoint).await?,
         Command::Down(args) => down::run(&args).await?,
@@ -63,6 +72,9 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::HoldFault => kontiki_node::faults::holder::run(terminated()).await?,
         Command::Image(args) => import::run(args).await?,
         Command::Snapshot(args) => snapshot::run(*args).await?,
+        Command::SupportBundle(args) => Box::pin(support_bundle::run(&args)).await?,
+        Command::Completion { shell } => completion::run(shell),
+        Command::Version(args) => version::run(&args).await?,
     }
     Ok(0)
 }

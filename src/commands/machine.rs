@@ -2,19 +2,24 @@
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
+use kontiki_cluster::cli::{OutputArgs, format_table};
 use kontiki_cluster::client::machines::{connect, list_machines};
 use kontiki_cluster::client::rest::{ApiError, KubeArgs, Method};
 use kontiki_cluster::pki::certificate::format_time;
 use kontiki_cluster::pki::token::Role;
 use kontiki_proto::machine as pb;
-
-use super::table::format_table;
+use serde_json::{Value, json};
 
 /// Subcommands of `kontiki machine`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MachineCommand {
     /// List the cluster's servers, witnesses, nodes and logins
-    List(KubeArgs),
+    List {
+        #[command(flatten)]
+        kube: KubeArgs,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Remove a server, node or login from the cluster
     ///
     /// A removed server stops. A removed node's Node object is deleted. Its certificates are
@@ -45,21 +50,35 @@ fn machine_row(machine: pb::Machine) -> [String; 6] {
     ]
 }
 
+fn machine_json(machine: &pb::Machine) -> Value {
+    let member = machine.member.as_ref().map(|member| {
+        json!({
+            "version": member.version,
+            "isReachable": member.answers,
+            "isLeader": member.leads,
+            "isLearner": !member.votes,
+        })
+    });
+    json!({
+        "name": machine.name,
+        "role": machine.role,
+        "address": machine.address,
+        "groups": machine.groups,
+        "certificateExpires": member.is_none().then_some(machine.expires),
+        "member": member,
+    })
+}
+
 impl MachineCommand {
     pub(crate) async fn run(self) -> Result<()> {
         match self {
-            Self::List(kube) => {
-                print!(
-                    "{}",
-                    format_table(
-                        ["NAME", "ROLE", "ADDRESS", "VERSION", "STATE", "GROUPS"],
-                        list_machines(&kube)
-                            .await?
-                            .machines
-                            .into_iter()
-                            .map(machine_row)
-                    )
-                )
+            Self::List { kube, output } => {
+                let machines = list_machines(&kube).await?.machines;
+                let report = Value::from_iter(machines.iter().map(machine_json));
+                let header = ["NAME", "ROLE", "ADDRESS", "VERSION", "STATE", "GROUPS"];
+                output.print(&report, || {
+                    format_table(header, machines.into_iter().map(machine_row))
+                })?;
             }
             Self::Remove { name, kube } => remove_machine(&name, &kube).await?,
         }
@@ -94,7 +113,7 @@ async fn remove_machine(name: &str, kube: &KubeArgs) -> Result<()> {
                 .send(
                     Method::DELETE,
                     &format!("/api/v1/nodes/{name}"),
-                    &serde_json::Value::Null,
+                    &Value::Null,
                 )
                 .await
             && error

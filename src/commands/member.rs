@@ -3,18 +3,23 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
+use kontiki_cluster::cli::{OutputArgs, format_table};
 use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_cluster::client::members::MemberClient;
 use kontiki_proto::etcd::etcdserverpb as pb;
+use serde_json::{Value, json};
 
 use super::start_command::StartCommand;
-use super::table::format_table;
 
 /// Arguments of `kontiki member`.
 #[derive(Debug, Args)]
+#[command(mut_arg("output", |arg| arg.global(true)))]
 pub(crate) struct MemberCommand {
     #[command(flatten)]
     remote: RemoteArgs,
+
+    #[command(flatten)]
+    output: OutputArgs,
 
     /// The subcommand to run.
     #[command(subcommand)]
@@ -61,8 +66,8 @@ enum Action {
 
 pub(crate) async fn run(args: &MemberCommand) -> Result<()> {
     let mut cluster = MemberClient::connect(&args.remote.open()?).await?;
-    match &args.action {
-        Action::List => print!("{}", member_table(&cluster.list().await?)),
+    let members = match &args.action {
+        Action::List => cluster.list().await?,
         Action::Add {
             name,
             peer_urls,
@@ -74,35 +79,48 @@ pub(crate) async fn run(args: &MemberCommand) -> Result<()> {
             };
             let cluster_id = added.header.map_or(0, |header| header.cluster_id);
             let token = kontiki_store::raft::default_token_for(cluster_id);
-            print!("{}", added_message(name, &member, &added.members, token));
+            return args.output.print(&member_json(&member), || {
+                added_message(name, &member, &added.members, token)
+            });
         }
         Action::Remove { member } => {
             let target = find_member(&cluster.list().await?, member)?;
             let members = cluster.remove(target.id).await?;
-            println!(
-                "removed member {:x} ({}); it will stop automatically\n{}",
+            args.output.progress(format!(
+                "removed member {:x} ({}); it will stop automatically",
                 target.id,
                 display_name(&target),
-                member_table(&members)
-            );
+            ));
+            members
         }
         Action::Promote { member } => {
             let target = find_member(&cluster.list().await?, member)?;
             let members = cluster.promote(target.id).await?;
-            println!(
-                "promoted member {:x} ({}) to a voter\n{}",
+            args.output.progress(format!(
+                "promoted member {:x} ({}) to a voter",
                 target.id,
                 display_name(&target),
-                member_table(&members)
-            );
+            ));
+            members
         }
         Action::Update { member, peer_urls } => {
             let target = find_member(&cluster.list().await?, member)?;
-            let members = cluster.update(target.id, peer_urls).await?;
-            print!("{}", member_table(&members));
+            cluster.update(target.id, peer_urls).await?
         }
-    }
-    Ok(())
+    };
+    let report = Value::from_iter(members.iter().map(member_json));
+    args.output.print(&report, || member_table(&members))
+}
+
+/// The ID is hexadecimal, as the subcommands take it. JSON parsers would round it as a number.
+fn member_json(member: &pb::Member) -> Value {
+    json!({
+        "id": format!("{:x}", member.id),
+        "name": member.name,
+        "peerURLs": member.peer_ur_ls,
+        "clientURLs": member.client_ur_ls,
+        "isLearner": member.is_learner,
+    })
 }
 
 /// Finds a member by its name or its hexadecimal ID.
@@ -218,7 +236,7 @@ mod tests {
         let output = member_table(&members);
         assert_eq!(
             output.lines().nth(2),
-            Some("cd  unstarted        http://h:205           learner"),
+            Some("cd   unstarted          http://h:205             learner"),
             "{output}"
         );
     }

@@ -187,6 +187,17 @@ mod tests {
     }
 
     #[test]
+    fn durations_in_the_file_may_have_units() {
+        let file = "  name: a\n  election-timeout: 1.5s\n  shutdown-delay: 1m\n  backup-every: 90";
+        let cli = parse_server(file, &[]).unwrap();
+        let Command::Server(RunOrInstall::Run(args)) = cli.command else {
+            panic!("expected the server command")
+        };
+        assert_eq!(args.member.election_timeout, 1_500);
+        assert_eq!(args.machine.shutdown_delay, Some(60));
+    }
+
+    #[test]
     fn backup_settings_follow_defaults_home_directory_and_switch() {
         let backups = |yaml: &str| {
             let cli = parse_server(&format!("  name: a\n{yaml}"), &[]).unwrap();

@@ -6,7 +6,8 @@ use std::path::Path;
 use clap::builder::StyledStr;
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 
-use super::cli::Cli;
+use super::cli::{CONVENTIONS, Cli};
+use super::help::{CHAOS_GROUPS, Groups, ROOT_GROUPS};
 
 const CLI_INTRO: &str = "# CLI reference
 
@@ -21,7 +22,10 @@ has the name of a flag. [Installation](../installation.md#configuration-file) ex
 file is used.
 ";
 
-fn root_command() -> Command {
+const FLAG_HEADER: &str = "| Argument | Default | Description |\n|---|---|---|";
+const SETTING_HEADER: &str = "| Key | Value | Default | Description |\n|---|---|---|---|";
+
+pub(super) fn root_command() -> Command {
     let mut root = Cli::command();
     root.build();
     root
@@ -89,7 +93,7 @@ fn value_name(arg: &Arg) -> String {
         .collect();
     match arg.get_value_names() {
         _ if !choices.is_empty() => choices.join("\\|"),
-        Some([name, ..]) => name.to_string(),
+        Some([name, ..]) => name.replace('|', "\\|"),
         _ => arg.get_id().as_str().to_uppercase(),
     }
 }
@@ -108,81 +112,124 @@ fn flag_syntax(arg: &Arg) -> String {
     }
 }
 
-fn documented_args(command: &Command) -> impl Iterator<Item = &Arg> {
+pub(super) fn documented_commands(parent: &Command) -> impl Iterator<Item = &Command> {
+    parent
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set() && command.get_name() != "help")
+}
+
+pub(super) fn documented_args(command: &Command) -> impl Iterator<Item = &Arg> {
     command
         .get_arguments()
         .filter(|arg| !arg.is_hide_set() && !matches!(arg.get_long(), Some("help" | "version")))
 }
 
+/// Appends one table for each heading of `--help`.
+fn write_tables(page: &mut String, header: &str, args: &[&Arg], row: fn(&Arg) -> String) {
+    let mut tables = vec![(None, String::new())];
+    for arg in args {
+        let heading = arg.get_help_heading();
+        match tables.iter_mut().find(|(known, _)| *known == heading) {
+            Some((_, rows)) => rows.push_str(&row(arg)),
+            None => tables.push((heading, row(arg))),
+        }
+    }
+    for (heading, rows) in tables.iter().filter(|(_, rows)| !rows.is_empty()) {
+        page.extend(heading.map(|heading| format!("\n**{heading}**\n")));
+        page.push_str(&format!("\n{header}\n{rows}"));
+    }
+}
+
+/// Appends a table with links to the subcommands of `path`.
+fn write_index(page: &mut String, path: &str, groups: Groups) {
+    page.push_str("\n| Group | Commands |\n|---|---|\n");
+    for (title, names) in groups {
+        let link = |name| format!("[`{name}`](#{}-{name})", path.replace(' ', "-"));
+        let links: Vec<String> = names.iter().map(link).collect();
+        page.push_str(&format!("| {title} | {} |\n", links.join(", ")));
+    }
+}
+
+fn flag_row(arg: &Arg) -> String {
+    format!(
+        "| `{}` | {} | {} |\n",
+        flag_syntax(arg),
+        default_value(arg),
+        description(arg)
+    )
+}
+
 /// Appends the section for `command` and those of its subcommands. Flags that are the same as in
 /// `parent` are not repeated.
-fn write_command(page: &mut String, path: &str, command: &Command, parent: Option<&Command>) {
+fn write_command(page: &mut String, parent_path: &str, parent: &Command, name: &str) {
+    let command = parent.find_subcommand(name).unwrap();
+    let path = format!("{parent_path} {name}");
     let about = command.get_long_about().or(command.get_about());
     let about = escape(&about.map(StyledStr::to_string).unwrap_or_default());
-    page.push_str(&format!("\n## {path}\n\n{about}\n"));
+    page.push_str(&format!("\n### {path}\n\n{about}\n"));
 
-    let row = |arg: &Arg| {
-        format!(
-            "| `{}` | {} | {} |\n",
-            flag_syntax(arg),
-            default_value(arg),
-            description(arg)
-        )
-    };
-    let parent_rows: Vec<String> = parent
-        .into_iter()
-        .flat_map(documented_args)
-        .map(row)
-        .collect();
-    let (inherited, own): (Vec<String>, Vec<String>) = documented_args(command)
-        .filter(|arg| parent.is_none() || !arg.is_global_set())
-        .map(row)
-        .partition(|row| parent_rows.contains(row));
-    if let Some((parent_path, _)) = path.rsplit_once(' ').filter(|_| !inherited.is_empty()) {
+    let parent_rows: Vec<String> = documented_args(parent).map(flag_row).collect();
+    let (inherited, own): (Vec<&Arg>, Vec<&Arg>) = documented_args(command)
+        .filter(|arg| !matches!(arg.get_long(), Some("log" | "otlp-endpoint")))
+        .partition(|arg| parent_rows.contains(&flag_row(arg)));
+    if !inherited.is_empty() {
         page.push_str(&format!("\nAlso accepts the flags of `{parent_path}`.\n"));
     }
-    if !own.is_empty() {
-        page.push_str("\n| Argument | Default | Description |\n|---|---|---|\n");
-        page.extend(own);
-    }
+    write_tables(page, FLAG_HEADER, &own, flag_row);
 
-    for subcommand in command.get_subcommands() {
-        let name = subcommand.get_name();
-        if !subcommand.is_hide_set() && name != "help" {
-            write_command(page, &format!("{path} {name}"), subcommand, Some(command));
-        }
+    let names: Vec<&str> = if name == "chaos" {
+        write_index(page, &path, CHAOS_GROUPS);
+        CHAOS_GROUPS
+            .iter()
+            .flat_map(|group| group.1)
+            .copied()
+            .collect()
+    } else {
+        documented_commands(command)
+            .map(Command::get_name)
+            .collect()
+    };
+    for name in names {
+        write_command(page, &path, command, name);
     }
 }
 
 fn cli_reference() -> String {
-    let mut page = CLI_INTRO.to_owned();
-    write_command(&mut page, "kontiki", &root_command(), None);
+    let root = root_command();
+    let mut page = format!("{CLI_INTRO}{CONVENTIONS}\n");
+    write_index(&mut page, "kontiki", ROOT_GROUPS);
+    page.push_str("\n## kontiki\n");
+    let global_flags: Vec<&Arg> = documented_args(&root).collect();
+    write_tables(&mut page, FLAG_HEADER, &global_flags, flag_row);
+    for (title, names) in ROOT_GROUPS {
+        page.push_str(&format!("\n## {title}\n"));
+        for name in *names {
+            write_command(&mut page, "kontiki", &root, name);
+        }
+    }
     page
+}
+
+fn setting_row(arg: &Arg) -> String {
+    let key = arg.get_long().unwrap();
+    let value = match arg.get_action() {
+        ArgAction::Append => "a list".to_owned(),
+        ArgAction::Set => format!("`{}`", value_name(arg)),
+        _ => "`true\\|false`".to_owned(),
+    };
+    let default = default_value(arg);
+    format!("| `{key}` | {value} | {default} | {} |\n", description(arg))
 }
 
 fn configuration_reference() -> String {
     let root = root_command();
     let mut page = CONFIGURATION_INTRO.to_owned();
     for section in ["server", "agent"] {
-        page.push_str(&format!(
-            "\n## {section}\n\n| Key | Value | Default | Description |\n"
-        ));
-        page.push_str("|---|---|---|---|\n");
-        for arg in documented_args(root.find_subcommand(section).unwrap()) {
-            let Some(key) = arg.get_long().filter(|key| *key != "config") else {
-                continue;
-            };
-            let value = match arg.get_action() {
-                ArgAction::Append => "a list".to_owned(),
-                ArgAction::Set => format!("`{}`", value_name(arg)),
-                _ => "`true\\|false`".to_owned(),
-            };
-            let default = default_value(arg);
-            page.push_str(&format!(
-                "| `{key}` | {value} | {default} | {} |\n",
-                description(arg)
-            ));
-        }
+        page.push_str(&format!("\n## {section}\n"));
+        let settings: Vec<&Arg> = documented_args(root.find_subcommand(section).unwrap())
+            .filter(|arg| arg.get_long() != Some("config"))
+            .collect();
+        write_tables(&mut page, SETTING_HEADER, &settings, setting_row);
     }
     page
 }

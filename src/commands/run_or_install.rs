@@ -25,20 +25,24 @@ impl<R: Args, I: Args> Args for RunOrInstall<R, I> {
                 || flag
                     .get_long()
                     .is_some_and(|name| MANAGED_FLAGS.contains(&name));
+            let heading = format!(
+                "{} (saved in config.yaml)",
+                flag.get_help_heading().unwrap_or("Settings")
+            );
             flag.required(false)
                 .required_unless_present(Resettable::Reset)
                 .hide(is_hidden)
-                .help_heading("Settings (saved in config.yaml)")
+                .help_heading(heading)
         };
-        let install = I::augment_args(
-            R::augment_args(Command::new("install"))
-                .mut_args(make_optional)
-                .next_help_heading(None),
-        )
-        .about(
-            "Configure this machine and start the systemd service. Run it again to change \
+        // The flags of `install` itself are added first, so that `--help` lists them first.
+        let settings = R::augment_args(Command::new("")).mut_args(make_optional);
+        let install = I::augment_args(Command::new("install"))
+            .args(settings.get_arguments())
+            .groups(settings.get_groups())
+            .about(
+                "Configure this machine and start the systemd service. Run it again to change \
                     settings or after an upgrade",
-        );
+            );
         let help = format!(
             "Read settings from this YAML file; flags override them. If no flags are given at \
              all, {} is read",

@@ -1,37 +1,31 @@
 //! `kontiki status`: prints a cluster's members, nodes and problems.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use kontiki_cluster::client::rest::{ApiError, KubeArgs};
-use kontiki_cluster::host::paths::default_data_dir;
-use kontiki_local::local_cluster::kubeconfig::DEFAULT_CONTEXT;
-use kontiki_local::local_cluster::layout::{Layout, State};
+use kontiki_cluster::cli::{OutputArgs, format_table, json_alias, print_json};
+use kontiki_cluster::client::rest::ApiError;
 use kontiki_server::memory::MEMORY_CONSUMERS;
 use kontiki_server::status::report;
 use kontiki_server::status::report::{Member, Node, Problem, StatusReport};
 
+use super::cluster::ClusterArgs;
+
 /// Arguments of `kontiki status`.
 #[derive(Debug, Args)]
-#[command(mut_arg("namespace", |arg| arg.hide(true)))]
+#[command(arg = json_alias())]
 pub(crate) struct StatusArgs {
-    /// Data directory of the cluster, as given to `kontiki up`
-    #[arg(long, value_name = "DIR", default_value = default_data_dir(), env = "KONTIKI_DATA_DIR")]
-    data_dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
 
     #[command(flatten)]
-    kube: KubeArgs,
-
-    /// Print the status as JSON
-    #[arg(long)]
-    json: bool,
+    output: OutputArgs,
 }
 
 /// Runs the command. Fails if the cluster has a problem, so that scripts can check the exit code.
 pub(crate) async fn run(args: &StatusArgs) -> Result<()> {
-    let (kube, local) = select_cluster(args)?;
+    let (kube, local) = args.cluster.select()?;
     let response = kube
         .connect()?
         .get(report::STATUS_PATH)
@@ -63,14 +57,17 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<()> {
             .iter()
             .filter(|expected| report.nodes.iter().all(|node| node.name != expected.name))
         {
-            let remedy = format!("check its log in {}", args.data_dir.join("log").display());
+            let remedy = format!(
+                "check its log in {}",
+                args.cluster.data_dir().join("log").display()
+            );
             let description = format!("{} has not registered", missing.name);
             let problem = Problem::new(&missing.name, "node", description, remedy);
             report.problems.push(problem);
         }
     }
-    if args.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
+    if args.output.is_json() {
+        print_json(&report)?;
     } else {
         print_report(&report, &pids);
     }
@@ -78,42 +75,6 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<()> {
         0 => Ok(()),
         1 => bail!("found 1 problem"),
         count => bail!("found {count} problems"),
-    }
-}
-
-/// Returns the cluster to query and, if `kontiki up` runs it, its state file.
-fn select_cluster(args: &StatusArgs) -> Result<(KubeArgs, Option<State>)> {
-    if args.kube.kubeconfig.is_some() || args.kube.context.is_some() {
-        return Ok((args.kube.clone(), None));
-    }
-    let is_explicit = args.data_dir != default_data_dir();
-    let layout = args
-        .data_dir
-        .exists()
-        .then(|| Layout::open(&args.data_dir))
-        .transpose()?;
-    let state = layout.as_ref().map(Layout::load).transpose()?.flatten();
-    match layout
-        .zip(state)
-        .filter(|(_, state)| is_explicit || state.supervisor != 0)
-    {
-        Some((_, state)) if state.supervisor == 0 => bail!(
-            "the cluster in {} is stopped: start it with `kontiki up`",
-            args.data_dir.display()
-        ),
-        Some((layout, state)) => Ok((
-            KubeArgs {
-                kubeconfig: Some(layout.kubeconfig()),
-                context: Some(DEFAULT_CONTEXT.into()),
-                namespace: None,
-            },
-            Some(state),
-        )),
-        None if is_explicit => bail!(
-            "there is no cluster in {}: start one with `kontiki up`",
-            args.data_dir.display()
-        ),
-        None => Ok((args.kube.clone(), None)),
     }
 }
 
@@ -206,13 +167,7 @@ fn memory_row(member: &Member) -> Option<Vec<String>> {
 fn backup_row(member: &Member, now: i64) -> Option<Vec<String>> {
     let backup = member.vitals.as_ref()?.backup.as_ref()?;
     let age = |time| report::format_age(time, now);
-    let failure = |time| {
-        format!(
-            "{}: {}",
-            age(time),
-            backup.last_error.replace(char::is_control, " ")
-        )
-    };
+    let failure = |time| format!("{}: {}", age(time), backup.last_error);
     Some(vec![
         member.name.clone(),
         backup.newest.map_or("none".into(), age),
@@ -236,7 +191,7 @@ fn node_row(node: &Node) -> Vec<String> {
         &node.memory,
         &node.version,
     ]
-    .map(|cell| cell.replace(char::is_control, " "))
+    .map(String::clone)
     .into()
 }
 
@@ -257,24 +212,5 @@ fn print_table(
         }
         rows[0][1] = "PID".into();
     }
-    let width = |column: usize| {
-        rows.iter()
-            .filter_map(|row| row.get(column))
-            .map(String::len)
-            .max()
-            .unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
-    for row in &rows {
-        println!(
-            "{}",
-            row.iter()
-                .zip(&widths)
-                .map(|(cell, width)| format!("{cell:width$}"))
-                .collect::<Vec<_>>()
-                .join("   ")
-                .trim_end()
-        );
-    }
-    println!();
+    println!("{}", format_table(&rows[0], &rows[1..]));
 }

@@ -2,12 +2,14 @@
 
 use anyhow::{Result, ensure};
 use clap::Subcommand;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::machines::connect;
 use kontiki_cluster::client::rest::KubeArgs;
 use kontiki_cluster::config::machine::parse_lifetime;
 use kontiki_cluster::host::address::host_port;
 use kontiki_cluster::pki::token::{JoinToken, Role};
 use kontiki_proto::machine as pb;
+use serde_json::json;
 
 /// Subcommands of `kontiki token`.
 #[derive(Debug, Subcommand)]
@@ -17,7 +19,7 @@ pub(crate) enum TokenCommand {
         /// Role that the token grants. A token can be used any number of times until it expires
         role: Role,
         /// Time until the token expires
-        #[arg(long, value_name = "INTERVAL", default_value = "1d", value_parser = parse_lifetime)]
+        #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_lifetime)]
         ttl: i64,
         /// User name that a token of the role user grants
         #[arg(long, required_if_eq("role", "user"))]
@@ -25,6 +27,8 @@ pub(crate) enum TokenCommand {
         /// Comma-separated groups that a token of the role user grants
         #[arg(long, value_name = "LIST", value_delimiter = ',', requires = "name")]
         group: Vec<String>,
+        #[command(flatten)]
+        output: OutputArgs,
         #[command(flatten)]
         kube: KubeArgs,
     },
@@ -45,6 +49,7 @@ impl TokenCommand {
                 ttl,
                 name,
                 group,
+                output,
                 kube,
             } => {
                 // A server of an earlier version would ignore the name, and grant the whole role.
@@ -72,15 +77,14 @@ impl TokenCommand {
                     .await
                     .ok()
                     .map(|(url, _)| url);
-                println!(
-                    "{}",
-                    token.join_command(
-                        reachable
-                            .as_ref()
-                            .or(servers.first())
-                            .map_or("SERVER", |url| host_port(url))
-                    )
-                );
+                let server = reachable
+                    .as_ref()
+                    .or(servers.first())
+                    .map(|url| host_port(url));
+                let command = token.join_command(server.unwrap_or("SERVER"));
+                let report =
+                    json!({ "token": token.to_string(), "server": server, "command": command });
+                output.print(&report, || command)?;
             }
             Self::Revoke { token, kube } => {
                 connect(&kube)

@@ -2,10 +2,12 @@
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::etcd::Credentials;
 use kontiki_cluster::client::machines::list_machines;
 use kontiki_cluster::client::rest::KubeArgs;
 use kontiki_cluster::lifecycle::upgrade;
+use serde_json::json;
 
 /// Subcommands of `kontiki upgrade`.
 #[derive(Debug, Subcommand)]
@@ -27,6 +29,8 @@ pub(crate) enum UpgradeCommand {
         endpoints: Vec<String>,
         #[command(flatten)]
         credentials: Credentials,
+        #[command(flatten)]
+        output: OutputArgs,
     },
 }
 
@@ -36,6 +40,7 @@ impl UpgradeCommand {
             kube,
             endpoints,
             credentials,
+            output,
         } = self;
         let (cluster, instructions) = if endpoints.is_empty() {
             (
@@ -51,10 +56,16 @@ impl UpgradeCommand {
                 upgrade::STARTED_WITH_FLAGS,
             )
         };
-        println!(
-            "{}",
-            upgrade::plan(&cluster, env!("CARGO_PKG_VERSION"), &instructions)?
-        );
-        Ok(())
+        let version = env!("CARGO_PKG_VERSION");
+        let steps = upgrade::plan(&cluster, version, &instructions)?;
+        let servers = upgrade::upgrade_order(&cluster)
+            .into_iter()
+            .map(|(name, member)| json!({ "name": name, "version": member.version }));
+        let report = json!({
+            "version": version,
+            "dataFormat": cluster.format,
+            "servers": Vec::from_iter(servers),
+        });
+        output.print(&report, || steps)
     }
 }

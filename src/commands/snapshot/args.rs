@@ -5,6 +5,7 @@ use clap::Subcommand;
 use clap::ValueEnum;
 use kontiki_cluster::backup::point::parse_restore_point;
 use kontiki_cluster::backup::s3::S3Args;
+use kontiki_cluster::cli::write_out_alias;
 use kontiki_cluster::client::etcd::Credentials;
 use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_machinery::duration_flags::parse_interval;
@@ -98,7 +99,7 @@ pub(crate) struct SaveArgs {
     ///
     /// Files are named snapshot-TIME.db, with the time in UTC. A failed save is reported, and
     /// retried at the next interval.
-    #[arg(long, value_name = "INTERVAL", value_parser = parse_interval)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
     pub(crate) every: Option<Duration>,
 
     /// With --every, keep only the newest N snapshots
@@ -121,7 +122,8 @@ pub(crate) struct SaveArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
     /// One line of comma-separated values
-    Simple,
+    #[value(alias = "simple")]
+    Text,
     /// A table
     Table,
     /// JSON, with the same field names as etcdctl
@@ -130,14 +132,15 @@ pub(crate) enum OutputFormat {
 
 /// Arguments of `kontiki snapshot status`.
 #[derive(Debug, Args)]
+#[command(mut_arg("output", write_out_alias))]
 pub(crate) struct StatusArgs {
     /// Snapshot file, or s3://BUCKET/NAME, which is first downloaded to the temporary directory
     /// (TMPDIR)
     pub(crate) file: PathBuf,
 
     /// Output format
-    #[arg(short = 'w', long, value_enum, default_value_t = OutputFormat::Simple)]
-    pub(crate) write_out: OutputFormat,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(crate) output: OutputFormat,
 
     /// Do not verify the snapshot's hash. Required for a file that was copied from an etcd data
     /// directory, which has no hash

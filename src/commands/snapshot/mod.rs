@@ -92,7 +92,7 @@ async fn status(args: &StatusArgs) -> Result<()> {
     }
     let status = file::status(&file, &|progress| bar.update(progress))?;
     drop(bar);
-    println!("{}", output::format_status(&status, args.write_out));
+    println!("{}", output::format_status(&status, args.output));
     Ok(())
 }
 

@@ -15,7 +15,7 @@ pub(super) fn format_status(status: &SnapshotStatus, output_format: OutputFormat
     } = status;
     let size = indicatif::HumanBytes(*total_size).to_string();
     match output_format {
-        OutputFormat::Simple => format!("{hash:x}, {revision}, {total_keys}, {size}, {version}"),
+        OutputFormat::Text => format!("{hash:x}, {revision}, {total_keys}, {size}, {version}"),
         OutputFormat::Json => serde_json::json!({
             "hash": hash,
             "revision": revision.get(),
@@ -35,7 +35,7 @@ pub(super) fn format_status(status: &SnapshotStatus, output_format: OutputFormat
                 "STORAGE VERSION",
             ]
             .map(str::to_owned);
-            format_table(
+            format_boxed(
                 &header,
                 &[
                     format!("{hash:x}"),
@@ -51,7 +51,7 @@ pub(super) fn format_status(status: &SnapshotStatus, output_format: OutputFormat
 }
 
 /// Formats a table with one row, in etcdctl's style.
-fn format_table(header: &[String], row: &[String]) -> String {
+fn format_boxed(header: &[String], row: &[String]) -> String {
     let widths: Vec<usize> = header
         .iter()
         .zip(row)
@@ -90,7 +90,7 @@ mod tests {
             version: "3.5.0".into(),
         };
         assert_eq!(
-            format_status(&snapshot, OutputFormat::Simple),
+            format_status(&snapshot, OutputFormat::Text),
             "fe01cf57, 10, 7, 2.04 MiB, 3.5.0"
         );
         let json = format_status(&snapshot, OutputFormat::Json);

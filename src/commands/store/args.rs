@@ -8,7 +8,9 @@ use clap::error::Error;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use kontiki_store::config::ETCD_VERSION;
-use kontiki_store::flags::{Flag, FlagKind, FlagSupport, FlagValues, all_flags};
+use kontiki_store::flags::{FLAG_GROUPS, Flag, FlagKind, FlagSupport, FlagValues, all_flags};
+
+use crate::commands::version::Version;
 
 /// Arguments of `kontiki store`.
 #[derive(Debug)]
@@ -29,7 +31,7 @@ impl StoreArgs {
     }
 }
 
-fn to_clap_arg(flag: &'static Flag) -> Arg {
+fn to_clap_arg(flag: &'static Flag, heading: &'static str) -> Arg {
     let arg = Arg::new(flag.name)
         .long(flag.name)
         .action(ArgAction::Set)
@@ -54,9 +56,9 @@ fn to_clap_arg(flag: &'static Flag) -> Arg {
         format!(" [default: {}]", flag.default)
     };
     match flag.support {
-        FlagSupport::Supported => {
-            arg.help(format!("{}{default} [env: {}]", flag.help, flag.env_var()))
-        }
+        FlagSupport::Supported => arg
+            .help(format!("{}{default} [env: {}]", flag.help, flag.env_var()))
+            .help_heading(heading),
         FlagSupport::Ignored(reason) => arg
             .help(format!("Ignored: {reason}"))
             .help_heading("Accepted for compatibility with etcd, but ignored")
@@ -74,7 +76,13 @@ impl Args for StoreArgs {
             "The flags and environment variables are etcd's. `--help` also \
                 lists those that are ignored or not supported.",
         );
-        all_flags().fold(command, |command, flag| command.arg(to_clap_arg(flag)))
+        let mut flags: Vec<Arg> = FLAG_GROUPS
+            .iter()
+            .flat_map(|(heading, flags)| flags.iter().map(|flag| to_clap_arg(flag, heading)))
+            .collect();
+        // A heading appears where its first flag does. Those of ignored flags belong at the end.
+        flags.sort_by_key(Arg::is_hide_short_help_set);
+        command.args(flags)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -114,7 +122,7 @@ pub(crate) fn etcd_version(argv: &[OsString]) -> Option<String> {
     is_requested.then(|| {
         format!(
             "etcd Version: {ETCD_VERSION}\nkontiki {}",
-            env!("CARGO_PKG_VERSION")
+            Version::client()
         )
     })
 }

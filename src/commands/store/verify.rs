@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Result, bail};
 use clap::Args;
 use kontiki_cluster::backup::progress::ProgressDisplay;
+use kontiki_cluster::cli::{OutputArgs, print_json};
 use kontiki_cluster::store::lock::lock_holder_pid;
 use kontiki_store::verify::{RECOVERY_ADVICE, VerifyReport, find_store_dir, verify};
 
@@ -13,6 +14,9 @@ use kontiki_store::verify::{RECOVERY_ADVICE, VerifyReport, find_store_dir, verif
 pub(crate) struct VerifyArgs {
     /// Data directory of a stopped server or store
     pub(crate) dir: PathBuf,
+
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Runs the command. Returns `false` if it found a problem.
@@ -27,10 +31,20 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<bool> {
     let bar = ProgressDisplay::new();
     let result = verify(&dir, &|progress| bar.update(progress))?;
     drop(bar);
-    Ok(print_report(&result))
+    if args.output.is_json() {
+        print_json(&serde_json::json!({
+            "dir": result.dir.display().to_string(),
+            "details": result.details,
+            "notes": result.notes,
+            "problems": result.problems,
+        }))?;
+    } else {
+        print_report(&result);
+    }
+    Ok(result.problems.is_empty())
 }
 
-fn print_report(result: &VerifyReport) -> bool {
+fn print_report(result: &VerifyReport) {
     println!("{}", result.dir.display());
     for detail in &result.details {
         println!("  {detail}");
@@ -46,5 +60,4 @@ fn print_report(result: &VerifyReport) -> bool {
     } else {
         println!("What to do: {RECOVERY_ADVICE}.");
     }
-    result.problems.is_empty()
 }

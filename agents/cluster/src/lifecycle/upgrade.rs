@@ -63,15 +63,22 @@ pub async fn list_members(remote: &RemoteStore) -> Result<ListResponse> {
     })
 }
 
-/// Returns the steps that upgrade all machines to `version`, or an error that lists what blocks the
-/// upgrade.
-pub fn plan(cluster: &ListResponse, version: &str, instructions: &Instructions) -> Result<String> {
-    ensure_readable(cluster.format)?;
+/// Returns the members with their names. The leader is last, so that leadership changes only once.
+pub fn upgrade_order(cluster: &ListResponse) -> Vec<(&str, &Member)> {
     let mut members: Vec<_> = cluster
         .machines
         .iter()
         .filter_map(|machine| Some((machine.name.as_str(), machine.member.as_ref()?)))
         .collect();
+    members.sort_by_key(|(_, member)| member.leads);
+    members
+}
+
+/// Returns the steps that upgrade all machines to `version`, or an error that lists what blocks the
+/// upgrade.
+pub fn plan(cluster: &ListResponse, version: &str, instructions: &Instructions) -> Result<String> {
+    ensure_readable(cluster.format)?;
+    let members = upgrade_order(cluster);
     let mut blockers = Vec::new();
     if !members.iter().any(|(_, member)| member.leads) {
         blockers.push("the cluster has no leader".to_owned());
@@ -118,8 +125,6 @@ pub fn plan(cluster: &ListResponse, version: &str, instructions: &Instructions) 
         "Save a snapshot. Then, on each server in this order, replace the binary and {}:",
         instructions.server
     ));
-    // Upgrade the leader last, so that leadership changes only once.
-    members.sort_by_key(|(_, member)| member.leads);
     for (step, (name, member)) in (1..).zip(&members) {
         let leader_suffix = if member.leads { ", leader" } else { "" };
         let current_version = if member.version.is_empty() {
