@@ -43,26 +43,11 @@ pub mod score;
 pub mod sim;
 pub mod verdict;
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-/// Issues a certificate into a directory, and creates the CA there first if none exists.
-///
-/// The arguments are `(directory, file name, user, group, DNS names and IP addresses)`. Returns the
-/// paths of the certificate and the key. The CA certificate is `ca.crt` in the same directory.
-pub type IssueCertFn = fn(&Path, &str, &str, &str, &[String]) -> anyhow::Result<(PathBuf, PathBuf)>;
-
-/// Listens on an address and forwards each connection to one of the given servers that is up, until
-/// the future is dropped.
-pub type LoadBalancerFn =
-    fn(SocketAddr, Vec<SocketAddr>) -> kontiki_base::BoxFuture<'static, anyhow::Result<()>>;
-
-/// Callbacks and settings that the `kontiki` binary passes to the harness.
+/// Settings that the `kontiki` binary passes to the harness.
 #[derive(Clone, Debug)]
 pub struct HarnessConfig {
-    pub issue_cert: IssueCertFn,
-    /// Makes all servers reachable at one address.
-    pub run_load_balancer: LoadBalancerFn,
     /// The running version, with the commit if it is known.
     pub version: &'static str,
     /// The binary that servers and nodes run. `None` means the current executable.

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, bail};
 use futures::future::OptionFuture;
 use kontiki_base::env::Env;
 use kontiki_experiment::status::Run;
+use kontiki_local::launch::wait::retry;
 use kontiki_local::local_cluster::readiness;
 use kontiki_proto::etcd::etcdserverpb::kv_client::KvClient;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -158,16 +159,7 @@ pub(crate) async fn run(
         MemberMonitor::default()
     });
     let monitor_tasks = spawn_member_monitors(&run, &monitor, &cluster);
-    let outcome = run_plan(
-        &plan,
-        &run,
-        &monitor,
-        cluster,
-        keep,
-        &out_dir,
-        (&command, &config),
-    )
-    .await;
+    let outcome = run_plan(&plan, &run, &monitor, cluster, keep, &out_dir, &command).await;
     run.stop.store(true, Ordering::Relaxed);
     drop(monitor_tasks);
     outcome
@@ -199,14 +191,14 @@ async fn run_plan(
     cluster: LocalCluster,
     keep: bool,
     out_dir: &Path,
-    (command, config): (&[String], &HarnessConfig),
+    command: &[String],
 ) -> Result<SessionOutcome> {
     wait_for_servers(&cluster, run, monitor).await?;
     if plan.has_real_containers() || !command.is_empty() {
         wait_for_api_servers(&cluster).await?;
     }
     let pods = create_workloads(plan, &cluster, run).await?;
-    let user_env = Arc::new(UserEnv::start(&cluster, config).await?);
+    let user_env = Arc::new(UserEnv::start(&cluster).await?);
     let mut application = None;
     // The report could not show the lanes of a soak run's thousands of pods.
     if plan.has_real_containers() && !plan.workload.soak {
@@ -369,18 +361,14 @@ async fn wait_for_servers(
 /// Waits until every API server is ready. The user's manifests and command expect the default
 /// namespaces and RBAC roles to exist.
 async fn wait_for_api_servers(cluster: &LocalCluster) -> Result<()> {
-    let deadline = tokio::time::Instant::now() + STARTUP_TIMEOUT;
     for (server, channel) in cluster.servers.iter().zip(cluster.api_channels()?) {
-        while let Err(error) = readiness::check_server(channel.clone()).await {
-            if tokio::time::Instant::now() > deadline {
-                bail!(
-                    "{} is not ready after {} s: {error:#}; last lines of its log:\n{}",
-                    server.name,
-                    STARTUP_TIMEOUT.as_secs(),
-                    server.host.log_tail()
-                );
-            }
-            cluster.env.sleep(Duration::from_millis(100)).await;
+        let check = |_| readiness::check_server(channel.clone());
+        if let Err(error) = retry(STARTUP_TIMEOUT, Duration::from_millis(100), check).await {
+            bail!(
+                "{} is not ready: {error:#}; last lines of its log:\n{}",
+                server.name,
+                server.host.log_tail()
+            );
         }
     }
     Ok(())

@@ -7,6 +7,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::task::Poll;
 
 use anyhow::{Context as _, Result};
+use kontiki_local::local_cluster::load_balancer;
 use serde_json::json;
 use tokio::process::Command;
 use tokio::task::JoinSet;
@@ -15,8 +16,8 @@ use super::cluster::credentials::Listener;
 use super::cluster::{LocalCluster, free_address};
 use super::progress;
 use super::system::run_scope::RUN_ID_ENV_VAR;
+use crate::kubeconfig;
 use crate::load::dial::TlsCredentials;
-use crate::{HarnessConfig, kubeconfig};
 
 /// What a command needs to reach the cluster.
 ///
@@ -28,10 +29,7 @@ pub(crate) struct UserEnv {
 }
 
 impl UserEnv {
-    pub(crate) async fn start(
-        cluster: &LocalCluster,
-        harness_config: &HarnessConfig,
-    ) -> Result<Self> {
+    pub(crate) async fn start(cluster: &LocalCluster) -> Result<Self> {
         // A kubeconfig names a single server and any server may fail, so commands connect through a
         // load balancer.
         let address = free_address()?;
@@ -40,7 +38,7 @@ impl UserEnv {
             .iter()
             .map(|server| server.api)
             .collect();
-        let mut serving = (harness_config.run_load_balancer)(address, servers);
+        let mut serving = Box::pin(load_balancer::run(address, servers));
         // It listens once it has been polled.
         if let Poll::Ready(result) = futures::poll!(&mut serving) {
             result?;

@@ -296,7 +296,7 @@ impl LocalCluster {
                 "the fault dependency requires network namespaces: {reason}"
             );
         }
-        let dependencies = Dependencies::start(plan, &scope, config)?;
+        let dependencies = Dependencies::start(plan, &scope)?;
         let create_hosts = |kind: &str, count: u8| -> Result<Vec<_>> {
             let netns = |number| format!("{}{number}", &kind[..1]);
             (1..=count)

@@ -13,6 +13,9 @@ use axum::response::{Html, IntoResponse as _, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use kontiki_cluster::pki::leaf::CertFiles;
+use kontiki_cluster::pki::local_ca::LocalCa;
+use kontiki_cluster::pki::profile::Subject;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
@@ -26,7 +29,6 @@ use tokio_rustls::TlsAcceptor;
 use super::bucket::Bucket;
 use super::dns;
 use super::responses::{self, SLOW_RESPONSE_DELAY, WEB_PAGE};
-use crate::HarnessConfig;
 use crate::plan::fault::{Dependency, Failure};
 use crate::real::net::{self, CLIENTS_IP};
 use crate::real::system::run_scope::RunScope;
@@ -60,7 +62,6 @@ impl Mock {
         has_name: bool,
         dir: &Path,
         scope: &RunScope,
-        config: &HarnessConfig,
     ) -> Result<Self> {
         let mut tasks = JoinSet::new();
         let shared = if which == Dependency::Kms {
@@ -83,7 +84,7 @@ impl Mock {
             };
             let listener = std::net::TcpListener::bind((CLIENTS_IP, 0))?;
             listener.set_nonblocking(true)?;
-            let tls = responses::has_tls(which).then(|| tls_acceptor(&host, dir, config));
+            let tls = responses::has_tls(which).then(|| tls_acceptor(&host, dir));
             let tls = tls.transpose()?;
             let scheme = if tls.is_some() { "https" } else { "http" };
             let url = format!("{scheme}://{host}:{}", listener.local_addr()?.port());
@@ -112,8 +113,13 @@ impl Mock {
     }
 }
 
-fn tls_acceptor(host: &str, dir: &Path, config: &HarnessConfig) -> Result<TlsAcceptor> {
-    let (cert, key) = (config.issue_cert)(dir, "mock", "mock", "mocks", &[host.to_owned()])?;
+fn tls_acceptor(host: &str, dir: &Path) -> Result<TlsAcceptor> {
+    let subject = Subject {
+        user: "mock".into(),
+        groups: vec!["mocks".into()],
+        names: vec![host.to_owned()],
+    };
+    let CertFiles { cert, key } = LocalCa::open(dir)?.issue("mock", &subject)?;
     let chain = CertificateDer::pem_file_iter(cert)?.collect::<Result<_, _>>()?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)

@@ -31,7 +31,6 @@ use mock::Mock;
 use super::disk::faulty_fs::{DiskFaults, FaultyFs};
 use super::net;
 use super::system::run_scope::RunScope;
-use crate::HarnessConfig;
 use crate::plan::Plan;
 use crate::plan::fault::{Dependency, Failure, Fault, Setting};
 
@@ -56,7 +55,7 @@ impl Dependencies {
     ///
     /// # Errors
     /// Fails if a file system cannot be mounted or a port cannot be opened.
-    pub(crate) fn start(plan: &Plan, scope: &RunScope, config: &HarnessConfig) -> Result<Self> {
+    pub(crate) fn start(plan: &Plan, scope: &RunScope) -> Result<Self> {
         let faults = || plan.schedule.iter().map(|entry| &entry.fault);
         let needed = Self::needed_by(plan);
         let lacks_key = Fault::OtherSettings {
@@ -78,7 +77,7 @@ impl Dependencies {
                 dependencies.mount(which, plan.topology.api_servers())
             } else {
                 let has_name = has_dns && Dependency::REACHED_BY_NAME.contains(&which);
-                let mock = Mock::start(which, has_name, &dependencies.dir, scope, config);
+                let mock = Mock::start(which, has_name, &dependencies.dir, scope);
                 mock.map(|mock| drop(dependencies.mocks.insert(which, mock)))
             };
             started.with_context(|| format!("cannot provide the dependency {}", which.name()))?;
