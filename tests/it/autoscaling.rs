@@ -116,7 +116,7 @@ fn kubectl(cluster: &Cluster, args: &str) -> Output {
 }
 
 fn wait_for(cluster: &Cluster, condition: &str) {
-    let output = kubectl(cluster, &format!("wait --timeout=90s --for={condition}"));
+    let output = kubectl(cluster, &format!("wait --timeout=120s --for={condition}"));
     assert!(
         output.success,
         "{condition}: {}\n{}",

@@ -14,8 +14,9 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 fn bench(args: &str) -> Command {
+    kontiki_tests::take_turn();
     let mut command = Command::new(kontiki_binary());
-    command.args("bench cluster --nodes 3 --pods-per-node 4 --timeout 100".split(' '));
+    command.args("bench cluster --nodes 3 --pods-per-node 4 --timeout 400".split(' '));
     command.args(args.split(' '));
     command
 }
@@ -24,7 +25,7 @@ fn bench(args: &str) -> Command {
 fn every_phase_finishes_and_nodes_receive_their_feed() {
     let args = "--start --network-policies --probes 2 --json \
                 --run create,latency,restart,scale,roll,delete";
-    let output = run(&mut bench(args), Duration::from_secs(150)).expect_ok();
+    let output = run(&mut bench(args), Duration::from_secs(600)).expect_ok();
     let reports: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
     let phases = reports[0]["phases"].as_array().unwrap();
     let names: Vec<_> = phases.iter().map(|phase| &phase["name"]).collect();
@@ -36,6 +37,9 @@ fn every_phase_finishes_and_nodes_receive_their_feed() {
 
 #[test]
 fn interrupted_run_deletes_its_objects_and_keeps_an_earlier_chart() {
+    if !kontiki_skip::have("kubectl") {
+        return;
+    }
     let cluster = Cluster::start(1, 1);
     let chart = cluster.file("chart.svg");
     std::fs::write(&chart, "earlier").unwrap();

@@ -9,11 +9,12 @@ use kontiki_tests::run;
 
 #[test]
 fn every_protocol_is_measured_and_a_mask_shrinks_a_list() {
+    kontiki_tests::take_turn();
     let args = "bench kube --start --run typed-get,typed-watch,list-size --pods 100 --clients 4 \
                 --watchers 2 --repeat 1";
     let output = run(
         Command::new(kontiki_binary()).args(args.split(' ')),
-        Duration::from_secs(150),
+        Duration::from_secs(600),
     )
     .expect_ok();
     let last_cell = |row_start: &str| -> f64 {

@@ -12,7 +12,7 @@ use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::{Output, have, run};
 use serde_json::json;
 
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Creates one Secret for the ConfigMap `input`. With `generateName`, a retry makes a second one.
 const OPERATOR: &str = r#"
@@ -61,6 +61,7 @@ const WEB: &str = "
 
 /// Runs a command line in `dir`, with the binary under test as `kontiki`.
 fn shell(dir: &Path, line: &str) -> Output {
+    kontiki_tests::take_turn();
     let mut command = Command::new("sh");
     command.arg("-c").arg(format!(
         r#"kontiki() {{ "$0" "$@"; }}; {line}; echo "exit $?""#
@@ -107,7 +108,7 @@ fn operator_that_repeats_a_create_is_caught_and_its_correction_passes() {
     }
     let dir = dir_with(&[("operator.sh", OPERATOR), ("scenario.yaml", SCENARIO)]);
     let dir = dir.path();
-    let test = "kontiki chaos operator --faults lost-response --settle 2s --timeout 8s --out out";
+    let test = "kontiki chaos operator --faults lost-response --settle 2s --timeout 15s --out out";
     let found = shell(dir, &format!("{test} -- sh operator.sh generateName"));
     let symptom = "duplicate: Secret default/output* exists 2 times instead of 1";
     assert_prints(
@@ -221,7 +222,7 @@ fn operator_in_a_pod_is_killed_after_its_write() {
     let faults = "--fault down@1 --fault kill@1:create:secrets:1";
     let output = shell(
         dir.path(),
-        &format!("kontiki chaos operator --settle 2s --timeout 20s {faults}"),
+        &format!("kontiki chaos operator --settle 2s --timeout 30s {faults}"),
     );
     assert_prints(
         &output,

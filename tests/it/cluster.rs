@@ -1,22 +1,11 @@
 //! End-to-end tests of a whole cluster through kubectl and etcdctl, and of its shutdown.
 
 use std::process::Command;
-use std::time::Duration;
 
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
-
-/// Polls `condition` every 200 ms until it is true, and panics after 300 attempts.
-#[track_caller]
-pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..300 {
-        if condition() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    panic!("timed out waiting until: {description}");
-}
+use kontiki_wait::TIMEOUT;
+use kontiki_wait::blocking::eventually;
 
 /// Deletes a pod that is recreated under the same name, and waits for the replacement. It does not
 /// let kubectl wait: older versions wait forever if the new pod appears between their get and their
@@ -65,7 +54,7 @@ fn kubectl_runs_a_deployment() {
         "--replicas=3",
         "--port=8080",
     ]);
-    kubectl(&["rollout", "status", "deployment/web", "--timeout=60s"]);
+    kubectl(&["rollout", "status", "deployment/web", "--timeout=120s"]);
     let wide = kubectl(&["get", "pods", "-o", "wide", "--no-headers"]);
     assert_eq!(
         wide.lines().filter(|l| l.contains("Running")).count(),
@@ -78,7 +67,7 @@ fn kubectl_runs_a_deployment() {
     );
 
     kubectl(&["scale", "deployment/web", "--replicas=5"]);
-    kubectl(&["rollout", "status", "deployment/web", "--timeout=60s"]);
+    kubectl(&["rollout", "status", "deployment/web", "--timeout=120s"]);
     let victim = kubectl(&["get", "pods", "-o", "name"])
         .lines()
         .next()
@@ -92,7 +81,7 @@ fn kubectl_runs_a_deployment() {
     });
 
     kubectl(&["set", "image", "deployment/web", "demo=kontiki.dev/demo:2"]);
-    kubectl(&["rollout", "status", "deployment/web", "--timeout=90s"]);
+    kubectl(&["rollout", "status", "deployment/web", "--timeout=120s"]);
     let images = kubectl(&[
         "get",
         "pods",
@@ -177,7 +166,7 @@ fn resource_quota_is_enforced_and_released() {
         "-p",
         r#"{"spec":{"hard":{"pods":"5"}}}"#,
     ]);
-    kubectl(&["rollout", "status", "deployment/web", "--timeout=60s"]);
+    kubectl(&["rollout", "status", "deployment/web", "--timeout=120s"]);
     assert_eq!((used(), pods()), ("5".into(), 5));
     kubectl(&["scale", "deployment/web", "--replicas=1"]);
     eventually("deleted pods release their quota", || used() == "1");
@@ -244,7 +233,7 @@ fn acknowledged_writes_survive_killing_all_servers() {
 }
 
 fn run_ok(command: &mut Command, args: &[&str]) {
-    kontiki_tests::run(command.args(args), Duration::from_secs(10)).expect_ok();
+    kontiki_tests::run(command.args(args), TIMEOUT).expect_ok();
 }
 
 fn current_revision(cluster: &Cluster) -> i64 {

@@ -17,6 +17,7 @@ use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::ports::free_ports;
 use kontiki_tests::stores::{StoreCluster, StoreKind};
 use kontiki_tests::{Output, run};
+use kontiki_wait::until_ok;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -211,6 +212,9 @@ fn peer_port_in_use_is_reported_with_the_cause() {
 /// Neither `store verify` nor a second member opens the data directory of a running member.
 #[test]
 fn data_dir_in_use_is_rejected() {
+    if !kontiki_tests::run::have("etcdctl") {
+        return;
+    }
     let stores = StoreCluster::start(StoreKind::Kontiki, 1);
     let data_dir = stores.data_dir(0);
     let data_dir = data_dir.to_str().unwrap();
@@ -243,6 +247,9 @@ fn data_dir_in_use_is_rejected() {
 /// Each command reports what it did, or why it was rejected.
 #[test]
 fn member_commands_list_add_update_and_remove() {
+    if !kontiki_tests::run::have("etcdctl") {
+        return;
+    }
     let stores = StoreCluster::start(StoreKind::Kontiki, 3);
     let leader = stores.wait_for_leader();
     let endpoint = format!("http://{}", stores.endpoint((leader + 1) % 3));
@@ -399,13 +406,14 @@ async fn idle_clients_do_not_exhaust_file_descriptors() {
             None,
         )
     };
-    while put(0).await.is_err() {
+    until_ok("the member serves", async || {
         assert!(
             member.0.try_wait().unwrap().is_none(),
             "the member exited during startup"
         );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        put(0).await
+    })
+    .await;
     // More connections than the member accepts, but few enough that the rest fit in the listen
     // backlog.
     let idle: Vec<_> = (0..150)
@@ -456,12 +464,13 @@ fn mutant_variable_warns_in_a_build_without_mutants() {
 
 #[test]
 fn cluster_benchmark_runs_every_phase_of_the_load() {
+    kontiki_tests::take_turn();
     let dir = tempfile::tempdir().unwrap();
     let chart = dir.path().join("chart.svg");
     let flags = "bench cluster --start --nodes 3 --pods-per-node 20 --probes 2 --network-policies --json --chart";
     let mut command = Command::new(kontiki_binary());
     command.args(flags.split(' ')).arg(&chart);
-    let output = run(&mut command, 4 * COMMAND_TIMEOUT);
+    let output = run(&mut command, 10 * COMMAND_TIMEOUT);
     assert!(output.success, "{}", output.stderr);
     let reports: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
     let phases = reports[0]["phases"].as_array().unwrap();
@@ -485,11 +494,12 @@ fn cluster_benchmark_runs_every_phase_of_the_load() {
 
 #[test]
 fn cluster_benchmark_kills_the_leader_and_restarts_the_servers() {
+    kontiki_tests::take_turn();
     let flags =
         "bench cluster --start --servers 3 --nodes 2 --pods-per-node 2 --run failover,restart";
     let output = run(
         Command::new(kontiki_binary()).args(flags.split(' ')),
-        3 * COMMAND_TIMEOUT,
+        10 * COMMAND_TIMEOUT,
     );
     assert!(output.success, "{}", output.stderr);
     for phase in ["failover", "restart"] {

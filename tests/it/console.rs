@@ -5,14 +5,14 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use kontiki_tests::browser::Browser;
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, run};
+use kontiki_wait::TIMEOUT;
+use kontiki_wait::blocking::eventually;
 
-use crate::cluster::eventually;
 use crate::undo::{apply, create_widget, kubectl};
 
 const MARKUP: &str = "<img src=x onerror=document.title=1>";
@@ -41,11 +41,7 @@ impl Drop for Console {
 
 fn signal(process: &serde_json::Value, signal: &str) {
     let pid = process["pid"].to_string();
-    run(
-        Command::new("kill").args([signal, &pid]),
-        Duration::from_secs(5),
-    )
-    .expect_ok();
+    run(Command::new("kill").args([signal, &pid]), TIMEOUT).expect_ok();
 }
 
 fn check_timeline_shows_failures(cluster: &Cluster, browser: &Browser) {
@@ -72,9 +68,10 @@ fn check_timeline_shows_failures(cluster: &Cluster, browser: &Browser) {
 }
 
 fn check_slider_shows_deleted_objects(cluster: &Cluster, browser: &Browser) {
-    std::thread::sleep(Duration::from_secs(1));
-    let second = jiff::Timestamp::now().as_second();
-    std::thread::sleep(Duration::from_secs(1));
+    // The slider selects whole seconds, so the objects must exist throughout one.
+    let now = || jiff::Timestamp::now().as_second();
+    let second = now() + 1;
+    eventually("that second is over", || now() > second);
     kubectl(cluster, "delete deployment/web pod/huge");
     browser.wait_for_text("#verdict", "healthy");
     eventually("the pods are gone", || {

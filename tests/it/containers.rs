@@ -6,8 +6,7 @@ use kontiki_skip::have_root;
 use kontiki_tests::Cluster;
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
-
-use crate::cluster::eventually;
+use kontiki_wait::blocking::eventually;
 
 pub(crate) struct CriCluster(pub(crate) Cluster);
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kontiki_tests::run::have;
 use kontiki_tests::stores::{StoreCluster, StoreKind};
+use kontiki_wait::blocking::eventually;
 use serde_json::Value;
 
 /// Runs etcdctl against the only member, and returns its stdout.
@@ -92,37 +93,37 @@ fn killed_member_resumes_compaction_and_keeps_its_revision() {
     assert!(verified.success, "{}{}", verified.stdout, verified.stderr);
 }
 
+/// Puts a key with a new lease, and returns the lease's ID.
+fn put_with_lease(stores: &StoreCluster, key: &str, ttl: &str) -> String {
+    let granted = etcdctl_json(stores, &["lease", "grant", ttl]);
+    let lease = format!("{:x}", granted["ID"].as_i64().unwrap());
+    etcdctl(stores, &["put", key, "v", "--lease", &lease]);
+    lease
+}
+
 #[test]
 fn lease_ttl_is_reset_after_crash() {
     if !have("etcdctl") {
         return;
     }
     let mut stores = StoreCluster::start(StoreKind::Kontiki, 1);
-    let lease = format!(
-        "{:x}",
-        etcdctl_json(&stores, &["lease", "grant", "5"])["ID"]
-            .as_i64()
-            .unwrap()
-    );
-    etcdctl(
-        &stores,
-        &["put", "leased", "v", &format!("--lease={lease}")],
-    );
-    // Let most of the TTL elapse.
-    std::thread::sleep(Duration::from_secs(3));
+    let lease = put_with_lease(&stores, "long", "600");
+    let time_to_live =
+        |stores: &StoreCluster| etcdctl_json(stores, &["lease", "timetolive", &lease, "--keys"]);
+    eventually("a part of the TTL has elapsed", || {
+        time_to_live(&stores)["ttl"].as_u64().unwrap() < 597
+    });
+    put_with_lease(&stores, "short", "5");
+    let killed_at = tokio::time::Instant::now();
     kill_and_restart(&mut stores);
-    let time_to_live = etcdctl_json(&stores, &["lease", "timetolive", &lease, "--keys"]);
+    let restored = time_to_live(&stores);
     assert!(
-        time_to_live["granted-ttl"] == 5 && time_to_live["ttl"].as_i64().is_some_and(|ttl| ttl > 2),
-        "the TTL should exceed what remained before the crash: {time_to_live}"
+        restored["ttl"].as_u64().unwrap() + killed_at.elapsed().as_secs() >= 599,
+        "the TTL should count from the restart: {restored}"
     );
-    assert_eq!(time_to_live["keys"].as_array().map(Vec::len), Some(1));
-    // The lease still expires, and its key is deleted.
-    for _ in 0..300 {
-        if etcdctl(&stores, &["get", "leased"]).is_empty() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    panic!("the lease did not expire although it was not kept alive");
+    assert_eq!(restored["granted-ttl"], 600);
+    assert_eq!(restored["keys"].as_array().map(Vec::len), Some(1));
+    eventually("a restored lease expires, and its key is deleted", || {
+        etcdctl(&stores, &["get", "short"]).is_empty()
+    });
 }

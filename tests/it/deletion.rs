@@ -2,8 +2,8 @@
 
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::eventually;
 
-use crate::cluster::eventually;
 use crate::undo::{apply, create_widget, kubectl};
 
 const PROTECT_CONFIG_MAPS: &str = "

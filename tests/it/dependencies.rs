@@ -12,11 +12,10 @@ use std::time::Duration;
 use kontiki_tests::Cluster;
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::eventually;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
-
-use crate::cluster::eventually;
 
 const STORE_ADDRESS: &str = "127.25.56.1:2379";
 const PEER_URL: &str = "http://127.25.56.1:2380";

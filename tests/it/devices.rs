@@ -16,11 +16,12 @@ use kontiki_proto::plugin::{
 };
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run;
+use kontiki_wait::TIMEOUT;
+use kontiki_wait::blocking::eventually;
 use parking_lot::Mutex;
 use serde_json::json;
 use tonic::{Request, Response, Status};
 
-use crate::cluster::eventually;
 use crate::containers::CriCluster;
 
 const DRA_MANIFESTS: &str = r"
@@ -257,7 +258,7 @@ fn released_device_is_allocated_to_next_pod() {
     // Kill the node agent. The restarted agent must unprepare the claims that this one prepared.
     run(
         Command::new("kill").args(["-9", &cluster.0.state()["nodes"][0]["pid"].to_string()]),
-        Duration::from_secs(5),
+        TIMEOUT,
     )
     .expect_ok();
     cluster.kubectl("delete pod first");

@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use kontiki_wait::blocking::eventually;
 use serde_json::json;
 
-use crate::cluster::eventually;
 use crate::containers::CriCluster;
 
 pub(crate) const CSI_MANIFESTS: &str = r#"

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use kontiki_tests::script::{first_difference, run_script};
 use kontiki_tests::stores::{StoreCluster, StoreKind};
+use kontiki_wait::TIMEOUT;
 
 /// Lists the scripts, and generates one test for each script and cluster setup.
 macro_rules! scripts {
@@ -204,7 +205,7 @@ fn scripts_cover_every_etcdctl_command() {
         std::process::Command::new("etcdctl")
             .env("ETCDCTL_API", "3")
             .arg("--help"),
-        std::time::Duration::from_secs(20),
+        TIMEOUT,
     );
     let commands: Vec<&str> = help
         .stdout

@@ -4,9 +4,9 @@
 
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 
-use crate::cluster::eventually;
 use crate::experiments::{experiment, finish, kubectl_with, wait_for_api};
 use crate::undo::{apply, assert_contains, kontiki, kubectl};
 
@@ -176,7 +176,7 @@ fn experiment_ends_and_cleans_up_when_its_author_loses_the_right() {
     kubectl(cluster, "delete clusterrolebinding drain");
     kubectl(
         cluster,
-        "wait clusterexperiment/e --for=jsonpath={.status.phase}=Invalid",
+        "wait clusterexperiment/e --for=jsonpath={.status.phase}=Invalid --timeout=120s",
     );
     assert_contains(
         &kubectl(cluster, "get clusterexperiment/e"),

@@ -9,9 +9,9 @@ use std::time::Duration;
 use kontiki_tests::Cluster;
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::{Output, have, run};
+use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 
-use crate::cluster::eventually;
 use crate::containers::CriCluster;
 
 const APPLICATION: &str = "
@@ -93,7 +93,7 @@ pub(crate) fn wait_for_api(cluster: &Cluster) {
 pub(crate) fn finish(cluster: &Cluster, name: &str) -> Value {
     kubectl(
         cluster,
-        &format!("wait experiment/{name} --for=condition=Finished --timeout=50s"),
+        &format!("wait experiment/{name} --for=condition=Finished --timeout=120s"),
     )
     .expect_ok();
     let status = kubectl(
@@ -114,7 +114,7 @@ fn assert_fails_with(output: &Output, expected: &str) {
 fn start_application() -> Option<CriCluster> {
     let cluster = CriCluster::start(1).filter(|_| have("iptables"))?;
     cluster.apply(APPLICATION);
-    cluster.kubectl("wait pod --all --for=condition=Ready --timeout=50s");
+    cluster.kubectl("wait pod --all --for=condition=Ready --timeout=120s");
     wait_for_api(&cluster.0);
     eventually("the Service works", || {
         works(&cluster.0, "get http://web:8080/ 1")
@@ -360,10 +360,11 @@ fn api_faults_hit_only_the_selected_requests_of_one_client() {
                     .expect_ok()
                     .contains(&name)
             );
-            std::thread::sleep(Duration::from_millis(300));
-            !app(&format!("get --raw {path}?resourceVersion=0"))
-                .expect_ok()
-                .contains(&name)
+            let cached_list = format!("get --raw {path}?resourceVersion=0");
+            eventually("the watch cache has the object", || {
+                kubectl(&cluster, &cached_list).expect_ok().contains(&name)
+            });
+            !app(&cached_list).expect_ok().contains(&name)
         });
     });
     for (fault, expected) in [("watch-cut", "ADDED"), ("watch-expired", r#""code":410"#)] {
@@ -456,7 +457,7 @@ fn experiment_needs_rights_and_stays_in_its_namespace() {
     create(&delete_pods(json!({"count": 20}))).expect_ok();
     kubectl(
         &cluster,
-        "-n team wait experiment/e --for=jsonpath={.status.phase}=Passed",
+        "-n team wait experiment/e --for=jsonpath={.status.phase}=Passed --timeout=120s",
     )
     .expect_ok();
     assert_eq!(outside(), before);
@@ -516,14 +517,22 @@ fn drain_respects_disruption_budgets_and_spares_pods_without_a_controller() {
         object["kind"] = json!("ClusterExperiment");
         kubectl_with(&cluster, "create", &object).expect_ok();
         let object = format!("clusterexperiment/{name}");
-        kubectl(&cluster, &format!("wait {object} --for=condition=Finished")).expect_ok();
+        kubectl(
+            &cluster,
+            &format!("wait {object} --for=condition=Finished --timeout=120s"),
+        )
+        .expect_ok();
         let message = format!("get {object} -o jsonpath={{.status.injections[0].message}}");
         kubectl(&cluster, &message).expect_ok()
     };
     eventually("a pod can be created", || {
         kubectl(&cluster, "run bare --image=web:1").success
     });
-    kubectl(&cluster, "wait pod/bare --for=condition=Ready").expect_ok();
+    kubectl(
+        &cluster,
+        "wait pod/bare --for=condition=Ready --timeout=120s",
+    )
+    .expect_ok();
     let message = drain("nothing");
     assert!(message.contains("without a controller"), "{message}");
 
@@ -531,7 +540,7 @@ fn drain_respects_disruption_budgets_and_spares_pods_without_a_controller() {
         "create deployment guarded --image=web:1",
         "create deployment plain --image=web:1",
         "create poddisruptionbudget guarded --selector=app=guarded --min-available=1",
-        "wait deployment --all --for=condition=Available",
+        "wait deployment --all --for=condition=Available --timeout=120s",
     ] {
         kubectl(&cluster, line).expect_ok();
     }

@@ -4,8 +4,8 @@
 use std::process::Command;
 
 use kontiki_tests::cluster::kontiki_binary;
+use kontiki_wait::blocking::eventually;
 
-use crate::cluster::eventually;
 use crate::containers::CriCluster;
 use crate::drivers::{CSI_MANIFESTS, csi_driver_pod};
 
@@ -55,7 +55,7 @@ fn stateful_pod_is_fenced_before_replacement_and_keeps_its_data() {
     cri_cluster.apply(STATEFUL_SET);
     let cluster = &cri_cluster.0;
     cluster
-        .kubectl(&["rollout", "status", "statefulset/db", "--timeout=60s"])
+        .kubectl(&["rollout", "status", "statefulset/db", "--timeout=120s"])
         .expect_ok();
     let field = |path: &str| {
         cluster

@@ -91,7 +91,7 @@ fn streams_reach_a_real_container() {
         return;
     };
     cri.apply(POD);
-    cri.kubectl("wait pod/web --for=condition=Ready --timeout=50s");
+    cri.kubectl("wait pod/web --for=condition=Ready --timeout=120s");
     cri.wait_for_output("get --raw /apis/metrics.k8s.io/v1beta1/nodes", "usage");
     cri.wait_for_output(
         "get --raw /api/v1/namespaces/default/pods/web:8080/proxy/",

@@ -10,11 +10,12 @@ use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, run};
+use kontiki_wait::blocking::eventually;
+use kontiki_wait::pace;
 use serde_json::json;
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
-use crate::cluster::eventually;
 use crate::services::leader_pid;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,7 +68,7 @@ async fn create_secret(servers: [ResourcesClient<Channel>; 3], number: usize) ->
                 if status.code() != Code::AlreadyExists
                     && !status.message().contains("exceeded quota") =>
             {
-                tokio::time::sleep(Duration::from_millis(200)).await;
+                pace(Duration::from_millis(200)).await;
             }
             _ => return failures,
         }

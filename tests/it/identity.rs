@@ -6,8 +6,8 @@ use std::fs;
 
 use kontiki_tests::machine::Machine;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::eventually;
 
-use crate::cluster::eventually;
 use crate::machines::{assert_fails_with, check_deployment, join_commands};
 
 const AGENT_PKI: &str = "var/lib/kontiki/agent/pki";

@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use kontiki_tests::stores::{StoreCluster, StoreKind};
 use kontiki_tests::{Output, run};
+use kontiki_wait::blocking::eventually;
 
-/// How many leaders are killed, and how long each one runs first.
 const LEADER_KILLS: usize = 4;
-const KILL_INTERVAL: Duration = Duration::from_millis(1_500);
+/// How many increments, and how many swaps, each leader commits before it is killed.
+const WRITES_PER_LEADER: usize = 5;
 
 /// Long enough for a call to wait for an election, but a hang still fails the test.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -136,17 +137,26 @@ fn version_and_value(endpoints: &str, key: &str) -> (u64, u64) {
     )
 }
 
+fn wait_for_writes(watch_log: &Path) {
+    let count = |key| watched_values(watch_log, key).len();
+    for (key, before) in ["counter", "swapped"].map(|key| (key, count(key))) {
+        eventually(&format!("the watch reports more writes of {key}"), || {
+            count(key) >= before + WRITES_PER_LEADER
+        });
+    }
+}
+
 /// Repeatedly kills the leader, and restarts it once a new leader is elected.
-fn kill_leaders(stores: &mut StoreCluster) {
+fn kill_leaders(stores: &mut StoreCluster, watch_log: &Path) {
     for _ in 0..LEADER_KILLS {
-        std::thread::sleep(KILL_INTERVAL);
+        wait_for_writes(watch_log);
         let leader = stores.wait_for_leader();
         stores.kill(leader);
         stores.wait_for_leader();
         stores.start_member(leader);
         stores.wait_for_leader();
     }
-    std::thread::sleep(KILL_INTERVAL);
+    wait_for_writes(watch_log);
 }
 
 #[test]
@@ -178,8 +188,9 @@ fn locks_cas_and_watches_survive_leader_kills() {
                 unknown.fetch_add(worker_unknown, Ordering::Relaxed);
             });
         }
-        let result =
-            std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| kill_leaders(&mut stores)));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            kill_leaders(&mut stores, &watch_log)
+        }));
         stop.store(true, Ordering::Relaxed);
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     });
@@ -208,13 +219,9 @@ fn locks_cas_and_watches_survive_leader_kills() {
     // The watch reported every write exactly once and in order.
     for key in ["counter", "swapped"] {
         let (version, last) = version_and_value(&endpoints, key);
-        let is_complete = |values: &[u64]| values.len() as u64 >= version;
-        for _ in 0..200 {
-            if is_complete(&watched_values(&watch_log, key)) {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        eventually("the watch reports the last write", || {
+            watched_values(&watch_log, key).len() as u64 >= version
+        });
         let values = watched_values(&watch_log, key);
         assert!(
             values.len() as u64 == version && values.last() == Some(&last) && values.is_sorted(),

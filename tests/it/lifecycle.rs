@@ -1,7 +1,8 @@
 //! Pod lifecycle with real containers: resizes that reach the cgroups, restart rules, and the phase
 //! of a deleted pod.
 
-use crate::cluster::eventually;
+use kontiki_wait::blocking::eventually;
+
 use crate::containers::CriCluster;
 
 const PODS: &str = r#"

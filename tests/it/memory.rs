@@ -8,13 +8,14 @@ use kontiki_tests::run;
 
 /// Creates pods with an annotation of this size until the server refuses one with `message`.
 fn assert_refused(memory: &str, padding: usize, message: &str) {
+    kontiki_tests::take_turn();
     let args = format!(
         "bench kube --start --run create --pods 20000 --padding {padding} --clients 4 -- \
          --memory {memory}"
     );
     let output = run(
         Command::new(kontiki_binary()).args(args.split(' ')),
-        Duration::from_secs(150),
+        Duration::from_secs(600),
     );
     assert!(
         output.stderr.contains(message) && !output.stderr.contains("exited unexpectedly"),

@@ -7,6 +7,7 @@ use kontiki_proto::etcd::etcdserverpb::kv_client::KvClient;
 use kontiki_tests::machine::Machine;
 use kontiki_tests::run::have;
 use kontiki_tests::{Output, StoreCluster, StoreKind};
+use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 
 /// Creates the files of a control plane with OpenSSL. Its arguments are the PKI directory, the stems
@@ -211,7 +212,7 @@ fn printed_command(printed: &str, start: &str) -> String {
 
 #[test]
 fn kubeadm_cluster_keeps_its_objects_credentials_and_ranges() {
-    if !have("kubectl") || !have("openssl") {
+    if !["kubectl", "openssl", "etcdctl"].into_iter().all(have) {
         return;
     }
     let [mut c1, mut c2] =
@@ -287,7 +288,7 @@ fn kubeadm_cluster_keeps_its_objects_credentials_and_ranges() {
 
 #[test]
 fn k3s_cluster_is_taken_over_and_its_node_is_replaced_under_the_same_name() {
-    if !have("kubectl") || !have("openssl") {
+    if !["kubectl", "openssl", "etcdctl"].into_iter().all(have) {
         return;
     }
     let [mut c1, mut w1] =
@@ -346,20 +347,25 @@ fn renewed_lease_revives_a_kubelet() {
     let taints = "kubectl get node lost -o jsonpath={.spec.taints[*].effect}";
     c1.wait_for_output(taints, "NoSchedule");
     assert!(c1.run(taints).expect_ok().contains("NoExecute"));
-    let is_revived = (0..60).any(|second| {
-        let lease = json!({
-            "apiVersion": "coordination.k8s.io/v1",
-            "kind": "Lease",
-            "metadata": {"name": "lost", "namespace": "kube-node-lease"},
-            "spec": {"renewTime": format!("2001-01-01T00:00:{second:02}.000000Z")},
+    let mut renewed_at: jiff::Timestamp = "2001-01-01T00:00:00Z".parse().unwrap();
+    eventually("the taint is removed", || {
+        renewed_at += Duration::from_secs(1);
+        let leases = ["healthy", "lost"].map(|name| {
+            let lease = json!({
+                "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
+                "metadata": {"name": name, "namespace": "kube-node-lease"},
+                "spec": {"renewTime": format!("{renewed_at:.6}")},
+            });
+            lease.to_string()
         });
-        write(&c1, "lease.json", lease.to_string());
-        c1.run("kubectl apply --validate=false -f lease.json")
+        write(&c1, "leases.json", leases.join("\n"));
+        c1.run("kubectl apply --validate=false -f leases.json")
             .expect_ok();
-        std::thread::sleep(Duration::from_millis(500));
         !c1.run(taints).expect_ok().contains("NoExecute")
     });
-    assert!(is_revived);
+    // The taint would also be removed if no node were ready.
+    let healthy = c1.run("kubectl get node healthy").expect_ok();
+    assert!(healthy.contains(" Ready "), "{healthy}");
 }
 
 #[test]

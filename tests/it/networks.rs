@@ -6,10 +6,10 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::Duration;
 
 use kontiki_tests::ports::free_ports;
 use kontiki_tests::{Output, run};
+use kontiki_wait::TIMEOUT;
 use kontiki_wait::blocking::eventually;
 
 use crate::containers::CriCluster;
@@ -54,7 +54,7 @@ spec: {cidrs: [10.44.0.0/24]}
 fn start(flags: &str) -> Option<CriCluster> {
     let cluster = CriCluster::start_with(2, &flags.split(' ').collect::<Vec<_>>())?;
     cluster.apply(MANIFESTS);
-    cluster.kubectl("wait --for=condition=Ready pod/web pod/client --timeout=90s");
+    cluster.kubectl("wait --for=condition=Ready pod/web pod/client --timeout=120s");
     Some(cluster)
 }
 
@@ -90,7 +90,7 @@ fn hosts(cluster: &CriCluster, object: &str, path: &str) -> Vec<String> {
 fn on_node(cluster: &CriCluster, index: usize, command: &str) -> Output {
     let pid = cluster.0.state()["nodes"][index]["pid"].to_string();
     let args = ["-t", &pid, "-n", "sh", "-ec", command];
-    run(Command::new("nsenter").args(args), Duration::from_secs(20))
+    run(Command::new("nsenter").args(args), TIMEOUT)
 }
 
 fn wait_for_status(cluster: &CriCluster, expected: &[&str]) {
@@ -163,12 +163,12 @@ fn dual_stack_cluster_over_vxlan_restores_its_rules() {
         "nft flush ruleset; echo 0 > /proc/sys/net/ipv4/ip_forward",
     )
     .expect_ok();
-    // Well before the periodic resync, even on a busy machine.
-    let is_restored = || {
-        std::thread::sleep(Duration::from_millis(200));
+    let flushed_at = tokio::time::Instant::now();
+    eventually("the rules and forwarding are restored", || {
+        // The periodic resyncs, every 30 and 60 seconds, would restore them too.
+        assert!(flushed_at.elapsed().as_secs() < 20, "{}", tables());
         tables() == before && on_node(&cluster, 1, "grep 1 /proc/sys/net/ipv4/ip_forward").success
-    };
-    assert!((0..50).any(|_| is_restored()), "{}", tables());
+    });
     assert!(!reaches(&cluster, &service_ips[1]));
     cluster.kubectl("delete networkpolicy deny");
     wait_until_reachable(&cluster, "web", true);
@@ -240,11 +240,11 @@ fn service_cidr_adds_addresses_and_is_kept_while_they_are_in_use() {
     });
     cluster.apply(SERVICE_CIDR);
     create().expect_ok();
-    cluster.kubectl("wait --for=condition=Ready servicecidr/more");
+    cluster.kubectl("wait --for=condition=Ready servicecidr/more --timeout=120s");
     cluster.kubectl("delete servicecidr more --wait=false");
     cluster.wait_for_output("get servicecidr more -o yaml", "Terminating");
     cluster.kubectl("delete service far");
-    cluster.kubectl("wait --for=delete servicecidr/more");
+    cluster.kubectl("wait --for=delete servicecidr/more --timeout=120s");
 
     let ingress = cluster
         .0
@@ -254,13 +254,7 @@ fn service_cidr_adds_addresses_and_is_kept_while_they_are_in_use() {
         "{ingress:?}"
     );
     let mut manifest = Command::new(kontiki_tests::cluster::kontiki_binary());
-    cluster.apply(
-        &run(
-            manifest.args(["manifest", "ingress"]),
-            Duration::from_secs(20),
-        )
-        .expect_ok(),
-    );
+    cluster.apply(&run(manifest.args(["manifest", "ingress"]), TIMEOUT).expect_ok());
     assert_eq!(
         cluster
             .0

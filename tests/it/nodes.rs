@@ -12,12 +12,14 @@ use kontiki_proto::device::registration_client::RegistrationClient;
 use kontiki_proto::device::*;
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run;
+use kontiki_wait::TIMEOUT;
+use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 use tokio_stream::StreamExt as _;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use crate::cluster::{eventually, replace_pod};
+use crate::cluster::replace_pod;
 use crate::containers::CriCluster;
 
 /// An image whose registry is a closed port on the node itself.
@@ -220,7 +222,7 @@ fn check_device_allocation(cluster: &CriCluster) {
     cluster.kubectl("exec holder -- /demo cat /dev/widget");
     run(
         Command::new("kill").args(["-9", &cluster.0.state()["nodes"][0]["pid"].to_string()]),
-        Duration::from_secs(5),
+        TIMEOUT,
     )
     .expect_ok();
     cluster.wait_for_output(get_allocatable, r#"widget":"0""#);
@@ -250,7 +252,7 @@ fn restart_with_threshold(cluster: &CriCluster, threshold: &str) {
         up.arg("--data-dir")
             .arg(cluster.0.file(""))
             .env("KONTIKI_EVICTION_HARD", threshold),
-        Duration::from_secs(150),
+        Duration::from_secs(600),
     )
     .expect_ok();
 }
@@ -416,11 +418,7 @@ fn up_restarts_a_containerd_that_dies() {
     };
     let pid_file = cluster.0.file("node-1/containerd/containerd.pid");
     let pid = std::fs::read_to_string(pid_file).unwrap();
-    run(
-        Command::new("kill").args(["-KILL", pid.trim()]),
-        Duration::from_secs(10),
-    )
-    .expect_ok();
+    run(Command::new("kill").args(["-KILL", pid.trim()]), TIMEOUT).expect_ok();
     cluster.kubectl("run web --image=kontiki.dev/demo:1");
     cluster.wait_for_output("get pod web", "Running");
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_tests::run::{have, run};
+use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 
-use crate::cluster::eventually;
 use crate::containers::CriCluster;
 
 /// The key types, each with what OpenSSL prints for such a key.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use kontiki_tests::machine::Machine;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::{let_time_pass, until_ok};
 
 use crate::machines::{SERVER_PKI, assert_fails_with, check_deployment, join_commands};
 
@@ -113,9 +114,8 @@ fn backups_are_on_by_default_and_their_failure_is_a_problem() {
 fn wait_until_shipped(machine: &Machine) -> jiff::Timestamp {
     let start = jiff::Timestamp::now().as_second();
     let metric = regex::Regex::new(r"\nkontiki_backup_changes_timestamp_seconds (\d+)").unwrap();
-    loop {
+    let shipped = until_ok("changes are shipped", || {
         let now = jiff::Timestamp::now();
-        assert!(now.as_second() < start + 60, "no changes are shipped");
         // An idle cluster ships only once a minute.
         let label = format!("tick={}", now.as_millisecond());
         machine
@@ -125,10 +125,9 @@ fn wait_until_shipped(machine: &Machine) -> jiff::Timestamp {
             .expect_ok();
         let metrics = machine.run("kubectl get --raw /metrics").expect_ok();
         let shipped: i64 = metric.captures(&metrics).unwrap()[1].parse().unwrap();
-        if shipped > start {
-            return jiff::Timestamp::from_second(shipped).unwrap();
-        }
-    }
+        (shipped > start).then_some(shipped).ok_or(shipped)
+    });
+    jiff::Timestamp::from_second(shipped).unwrap()
 }
 
 #[test]
@@ -440,7 +439,7 @@ fn start_slow_proxy(ip: &str, target: String, delay: Duration) -> SocketAddr {
     };
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            std::thread::sleep(delay);
+            let_time_pass(delay);
             let server = TcpStream::connect(&target).unwrap();
             forward(client.try_clone().unwrap(), server.try_clone().unwrap());
             forward(server, client);

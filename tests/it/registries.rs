@@ -6,9 +6,9 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use kontiki_tests::run;
+use kontiki_wait::TIMEOUT;
 use serde_json::Value;
 
 use crate::containers::CriCluster;
@@ -83,7 +83,7 @@ fn node_pulls_from_a_mirror_with_its_credentials() {
     let mut tar = Command::new("tar");
     run(
         tar.args(["-xf", "demo.tar"]).current_dir(dir.path()),
-        Duration::from_secs(20),
+        TIMEOUT,
     )
     .expect_ok();
     start_mirror(&cluster, dir.path().to_owned());

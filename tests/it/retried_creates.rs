@@ -16,12 +16,13 @@ use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::etcd::etcdserverpb::StatusRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_tests::Cluster;
+use kontiki_wait::{TIMEOUT, pace, until_ok};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
@@ -33,7 +34,6 @@ const CLIENTS: usize = 32;
 /// machine makes progress too.
 const FIRST_DEADLINES_MS: [u64; 4] = [5, 20, 80, 250];
 const MAX_DEADLINE: Duration = Duration::from_secs(4);
-const GIVE_UP_AFTER: Duration = Duration::from_secs(90);
 
 /// The number in an object's data, and the object's name.
 type Created = (usize, String);
@@ -86,14 +86,10 @@ async fn wait_for_leader(cluster: &Cluster) -> Pid {
         let pid = Pid::from_raw(pid.try_into().ok().filter(|pid| *pid > 0)?);
         kill(pid, None).ok().map(|()| pid)
     };
-    let start = Instant::now();
-    loop {
-        if let Some(pid) = agreed_leader().await {
-            return pid;
-        }
-        assert!(start.elapsed() < GIVE_UP_AFTER, "the cluster has no leader");
-        sleep(Duration::from_millis(100)).await;
-    }
+    until_ok("the servers agree on a leader", async || {
+        agreed_leader().await.ok_or("no leader")
+    })
+    .await
 }
 
 impl Load {
@@ -138,8 +134,8 @@ impl Load {
                 Err(_) => deadline = MAX_DEADLINE.min(deadline * 2),
             }
             failures += 1;
-            assert!(start.elapsed() < GIVE_UP_AFTER, "create {number} is stuck");
-            sleep(Duration::from_millis(20)).await;
+            assert!(start.elapsed() < TIMEOUT, "create {number} is stuck");
+            pace(Duration::from_millis(20)).await;
         }
         failures
     }
@@ -175,14 +171,10 @@ async fn stored_objects(mut client: ResourcesClient<Channel>) -> Vec<Created> {
         label_selector: "retried".into(),
         ..api::ListRequest::default()
     };
-    let start = Instant::now();
-    let mut list = loop {
-        match client.list(request.clone()).await {
-            Ok(list) => break list.into_inner(),
-            Err(error) => assert!(start.elapsed() < GIVE_UP_AFTER, "{error:?}"),
-        }
-        sleep(Duration::from_millis(100)).await;
-    };
+    let list = until_ok("the server lists", async || {
+        client.list(request.clone()).await
+    });
+    let mut list = list.await.into_inner();
     let mut stored = Vec::new();
     while let Some(message) = list.message().await.unwrap() {
         stored.extend(message.items.iter().map(identify));

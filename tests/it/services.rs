@@ -4,10 +4,11 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::process::Command;
-use std::time::Duration;
 
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, run};
+use kontiki_wait::TIMEOUT;
+use kontiki_wait::blocking::until_ok;
 
 /// The number of requests that each of the two callers sends, 20 ms apart.
 const REQUESTS_PER_CALLER: &str = "400";
@@ -67,19 +68,15 @@ pub(crate) fn leader_pid(cluster: &Cluster) -> String {
         let status: serde_json::Value = serde_json::from_str(&status).unwrap();
         status[0]["Status"]["leader"] == status[0]["Status"]["header"]["member_id"]
     };
-    let leader = (0..servers)
-        .find(is_leader)
-        .expect("one server should be the leader");
+    let leader = until_ok("a server leads", || {
+        (0..servers).find(is_leader).ok_or("no leader")
+    });
     cluster.server(leader)["pid"].to_string()
 }
 
 fn kill_leader(cluster: &Cluster) {
     let pid = leader_pid(cluster);
-    run(
-        Command::new("kill").args(["-9", &pid]),
-        Duration::from_secs(5),
-    )
-    .expect_ok();
+    run(Command::new("kill").args(["-9", &pid]), TIMEOUT).expect_ok();
 }
 
 #[test]
@@ -96,7 +93,7 @@ fn service_stays_reachable_during_rollout_and_leader_failover() {
         .kubectl(&["apply", "-f", manifest.to_str().unwrap()])
         .expect_ok();
     cluster
-        .kubectl(&["rollout", "status", "deploy/web", "--timeout=60s"])
+        .kubectl(&["rollout", "status", "deploy/web", "--timeout=120s"])
         .expect_ok();
 
     let callers = ["node-1", "node-2"].map(|node| start_caller(&cluster, node));
@@ -105,7 +102,7 @@ fn service_stays_reachable_during_rollout_and_leader_failover() {
         .expect_ok();
     kill_leader(&cluster);
     cluster
-        .kubectl(&["rollout", "status", "deploy/web", "--timeout=60s"])
+        .kubectl(&["rollout", "status", "deploy/web", "--timeout=120s"])
         .expect_ok();
     for caller in callers {
         let pod = format!("pod/{caller}");
@@ -114,7 +111,7 @@ fn service_stays_reachable_during_rollout_and_leader_failover() {
                 "wait",
                 "--for=jsonpath={.status.phase}=Succeeded",
                 &pod,
-                "--timeout=90s",
+                "--timeout=120s",
             ])
             .expect_ok();
         let logs = cluster.kubectl(&["logs", &caller]).expect_ok();

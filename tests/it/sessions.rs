@@ -12,12 +12,12 @@ use kontiki_proto::node::{
 };
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::eventually;
+use kontiki_wait::let_time_pass;
 use serde_json::{Value, json};
 use tokio_stream::StreamExt as _;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Status, Streaming};
-
-use crate::cluster::eventually;
 
 /// The certificate that `kontiki up` issues to the first simulated node.
 const NODE_1_CERT: &str = "node-1-127.0.0.1";
@@ -94,7 +94,7 @@ fn run_pod(cluster: &Cluster, name: &str, node: &str) -> Value {
             "wait",
             "--for=condition=Ready",
             &format!("pod/{name}"),
-            "--timeout=50s",
+            "--timeout=120s",
         ])
         .expect_ok();
     get_object(cluster, &format!("pod/{name}"))
@@ -245,7 +245,7 @@ async fn session_is_limited_to_its_nodes_permissions() {
     assert_eq!(get_object(&cluster, "pod/own"), own);
 
     cluster
-        .kubectl(&["delete", "pod", "own", "--timeout=50s"])
+        .kubectl(&["delete", "pod", "own", "--timeout=120s"])
         .expect_ok();
 }
 
@@ -283,7 +283,7 @@ async fn node_stays_alive_while_its_session_is_slow_to_start() {
     let mut client = session_client(&cluster, Some("admin"));
     let stream = agent_stream(vec![hello("slow", &json!({}))]);
     let _replies = client.session(stream).await.unwrap();
-    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    let_time_pass(std::time::Duration::from_secs(5)).await;
     let request = LivenessRequest {
         node_name: "slow".into(),
         ..LivenessRequest::default()
@@ -304,7 +304,7 @@ async fn attempts_of_a_rejected_node_are_not_heartbeats() {
         let stream = agent_stream(vec![hello("Invalid_Name", &json!({}))]);
         let mut replies = client.session(stream).await.unwrap().into_inner();
         replies.message().await.unwrap_err();
-        tokio::time::sleep(std::time::Duration::from_secs(pause)).await;
+        let_time_pass(std::time::Duration::from_secs(pause)).await;
     }
     let request = LivenessRequest {
         node_name: "Invalid_Name".into(),

@@ -5,11 +5,11 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, run};
+use kontiki_wait::TIMEOUT;
 
 pub(crate) const ALERTS: &str = include_str!("../../src/server/src/status/alerts.yaml");
 const DASHBOARD: &str = include_str!("../../src/server/src/status/dashboard.json");
@@ -149,7 +149,7 @@ fn status_reports_problems_with_one_of_three_servers_up() {
         .kubectl(&["run", "web", "--image=kontiki.dev/demo:1"])
         .expect_ok();
     cluster
-        .kubectl(&["wait", "--for=condition=Ready", "pod/web", "--timeout=60s"])
+        .kubectl(&["wait", "--for=condition=Ready", "pod/web", "--timeout=120s"])
         .expect_ok();
     check_alert_and_dashboard_metrics_exist(&cluster);
     check_upstream_dashboards_have_data(&cluster);
@@ -168,13 +168,7 @@ fn status_reports_problems_with_one_of_three_servers_up() {
     );
 
     let pids = [1, 2].map(|index| cluster.server(index)["pid"].to_string());
-    let signal = |name| {
-        run(
-            Command::new("kill").arg(name).args(&pids),
-            Duration::from_secs(5),
-        )
-        .expect_ok()
-    };
+    let signal = |name| run(Command::new("kill").arg(name).args(&pids), TIMEOUT).expect_ok();
     signal("-STOP");
     // Ask immediately, while the server has not yet noticed that the others are gone and still
     // assumes a leader.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
-use std::time::Duration;
 
 use kontiki_proto::api;
 use kontiki_proto::api::resources_client::ResourcesClient;
@@ -12,11 +11,13 @@ use kontiki_proto::trace::{TRACEPARENT, TraceContext, names};
 use kontiki_tests::Cluster;
 use kontiki_tests::collector::{Collector, Span, Trace};
 use kontiki_tests::run::have;
+use kontiki_wait::TIMEOUT;
+use kontiki_wait::blocking::until_ok;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 /// Returns the indexes of the leader and of one follower among the servers in the state file.
 async fn leader_and_follower(cluster: &Cluster) -> (usize, usize) {
-    for _ in 0..100 {
+    let leader = kontiki_wait::until_ok("the members agree on a leader", async || {
         let mut status = Vec::new();
         for member in 0..3 {
             let url = format!("http://127.0.0.1:{}", cluster.server(member)["client"]);
@@ -35,16 +36,16 @@ async fn leader_and_follower(cluster: &Cluster) -> (usize, usize) {
         let leader_index = status
             .iter()
             .position(|s| s.leader != 0 && s.leader == member_id(s));
-        if let Some(leader) = leader_index.filter(|index| {
-            status
-                .iter()
-                .all(|s| s.leader == member_id(&status[*index]))
-        }) {
-            return (leader, (leader + 1) % 3);
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    panic!("the members do not agree on a leader");
+        leader_index
+            .filter(|index| {
+                status
+                    .iter()
+                    .all(|s| s.leader == member_id(&status[*index]))
+            })
+            .ok_or(status)
+    })
+    .await;
+    (leader, (leader + 1) % 3)
 }
 
 fn with_traceparent<T>(message: T, parent: TraceContext) -> tonic::Request<T> {
@@ -130,7 +131,7 @@ fn create_by_rest(cluster: &Cluster, server: usize, name: &str, parent: TraceCon
         "https://localhost:{}/api/v1/namespaces/default/configmaps",
         cluster.server(server)["api"]
     ));
-    kontiki_tests::run(&mut curl, Duration::from_secs(30)).expect_ok();
+    kontiki_tests::run(&mut curl, TIMEOUT).expect_ok();
 }
 
 /// Puts a key through one server's etcd API.
@@ -241,20 +242,15 @@ fn wait_for_complete_trace(
     leader: &str,
     follower: &str,
 ) -> Trace {
-    let mut problems = Vec::new();
-    for _ in 0..150 {
+    until_ok("the trace is complete", || {
         let trace = collector.trace(parent.trace_id());
-        problems = missing_spans(&trace, parent, root, leader, follower);
-        if problems.is_empty() {
-            eprintln!("complete trace: {trace}");
-            return trace;
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    panic!(
-        "the trace is missing: {problems:#?}\nreceived {}",
-        collector.trace(parent.trace_id())
-    );
+        let missing = missing_spans(&trace, parent, root, leader, follower);
+        anyhow::ensure!(
+            missing.is_empty(),
+            "it lacks {missing:#?}\nreceived {trace}"
+        );
+        Ok(trace)
+    })
 }
 
 #[test]

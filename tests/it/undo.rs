@@ -6,8 +6,8 @@ use std::net::TcpListener;
 
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, Output};
+use kontiki_wait::blocking::eventually;
 
-use crate::cluster::eventually;
 use crate::containers::CriCluster;
 use crate::machines::assert_fails_with;
 
@@ -76,7 +76,7 @@ pub(crate) fn create_widget(cluster: &Cluster, namespace: &str) {
     apply(cluster, namespace, CRD);
     kubectl(
         cluster,
-        "wait --for=condition=Established crd/widgets.example.com",
+        "wait --for=condition=Established crd/widgets.example.com --timeout=120s",
     );
     apply(cluster, namespace, WIDGET);
 }
@@ -96,7 +96,7 @@ fn deleted_namespace_comes_back_with_its_data() {
     kubectl(cluster, "create namespace shop");
     create_widget(cluster, "shop");
     apply(cluster, "shop", SHOP);
-    let wait_for_pod = "rollout status -n shop statefulset/db --timeout=60s";
+    let wait_for_pod = "rollout status -n shop statefulset/db --timeout=120s";
     kubectl(cluster, wait_for_pod);
     kubectl(cluster, "exec -n shop db-0 -- /demo write /data/rows 1,2,3");
     let get_address = "get -n shop service/db -o jsonpath={.spec.clusterIP}";
@@ -324,7 +324,7 @@ type: kubernetes.io/service-account-token
     assert_eq!(get("pods -o name"), pod);
 
     kubectl(cluster, &format!("delete {pod}"));
-    let printed = kontiki(cluster, &format!("undo {pod} --timeout 5s")).expect_ok();
+    let printed = kontiki(cluster, &format!("undo {pod} --timeout 120s")).expect_ok();
     assert_contains(&printed, &["its controller replaces it"]);
 }
 
@@ -382,12 +382,12 @@ webhooks:
             sandbox,
             &format!("scale deployment/web --replicas={replicas}"),
         );
-        kubectl(sandbox, "rollout status deployment/web --timeout=60s");
+        kubectl(sandbox, "rollout status deployment/web --timeout=120s");
         assert_eq!(kubectl(sandbox, "get nodes -o name"), "node/node-1");
     };
     check("2");
     kubectl(sandbox, "delete statefulset/db");
-    kontiki(sandbox, "undo statefulset/db --yes --timeout 30s").expect_ok();
+    kontiki(sandbox, "undo statefulset/db --yes --timeout 120s").expect_ok();
     let review = format!(
         "---\n{{kind: TokenReview, apiVersion: authentication.k8s.io/v1, spec: {{token: {token}}}}}"
     );

@@ -2,8 +2,8 @@
 
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::eventually;
 
-use crate::cluster::eventually;
 use crate::machines::assert_fails_with;
 use crate::undo::{CRD, SHOP, apply, assert_contains, create_widget, kontiki, kubectl};
 

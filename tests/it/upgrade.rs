@@ -16,13 +16,14 @@ use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
 use kontiki_tests::Cluster;
 use kontiki_tests::cluster::kontiki_binary;
+use kontiki_wait::blocking::eventually;
+use kontiki_wait::pace;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::cluster::eventually;
 use crate::containers::CriCluster;
 use crate::drivers::{CSI_MANIFESTS, csi_driver_pod};
 use crate::guards::admin_client;
@@ -73,7 +74,7 @@ async fn run_writer(servers: Servers, number: usize, stop: Arc<AtomicBool>) -> V
         let name = format!("w{number}-{}", names.len());
         create_secret(&servers, number, &name).await;
         names.push(name);
-        sleep(Duration::from_secs(2)).await;
+        pace(Duration::from_secs(2)).await;
     }
     names
 }
@@ -107,7 +108,7 @@ async fn run_watcher(servers: Servers, number: usize, mut after_revision: i64) -
                 after_revision = object.revision;
             }
         }
-        sleep(Duration::from_millis(100)).await;
+        pace(Duration::from_millis(100)).await;
     }
     names
 }
@@ -150,7 +151,7 @@ fn rolling_restart(cluster: &Cluster, group: &str) {
             })
         });
         kubectl(&format!("set env deployment/web AFTER={old_pid}")).expect_ok();
-        kubectl("rollout status deployment/web --timeout=60s").expect_ok();
+        kubectl("rollout status deployment/web --timeout=120s").expect_ok();
         println!("{group} {index}: restarted, and the rollout completed");
     }
 }

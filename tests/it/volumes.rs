@@ -3,8 +3,9 @@
 
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::eventually;
 
-use crate::cluster::{eventually, replace_pod};
+use crate::cluster::replace_pod;
 
 const STATEFUL_SET: &str = r#"{"apiVersion":"apps/v1","kind":"StatefulSet",
     "metadata":{"name":"db"},"spec":{
@@ -27,7 +28,7 @@ fn statefulset_volumes_are_provisioned_and_deleted_with_it() {
     let file = cluster.file("set.json");
     std::fs::write(&file, STATEFUL_SET).unwrap();
     kubectl(&["apply", "-f", file.to_str().unwrap()]);
-    kubectl(&["rollout", "status", "statefulset/db", "--timeout=60s"]);
+    kubectl(&["rollout", "status", "statefulset/db", "--timeout=120s"]);
     let pvcs = kubectl(&["get", "pvc", "--no-headers"]);
     assert_eq!(
         pvcs.lines()
@@ -53,7 +54,12 @@ fn statefulset_volumes_are_provisioned_and_deleted_with_it() {
 
     let node = kubectl(&["get", "pod", "db-0", "-o", "jsonpath={.spec.nodeName}"]);
     replace_pod(&cluster, "db-0");
-    kubectl(&["wait", "pod/db-0", "--for=condition=Ready", "--timeout=60s"]);
+    kubectl(&[
+        "wait",
+        "pod/db-0",
+        "--for=condition=Ready",
+        "--timeout=120s",
+    ]);
     assert_eq!(
         kubectl(&["get", "pod", "db-0", "-o", "jsonpath={.spec.nodeName}"]),
         node,

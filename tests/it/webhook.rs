@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kontiki_tests::run;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::eventually;
 
-use crate::cluster::eventually;
 use crate::containers::CriCluster;
 
 /// Deploys the webhook. Its pod uses the host's Python.

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, python};
+use kontiki_wait::blocking::eventually;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
@@ -14,7 +15,6 @@ use serde_json::json;
 use super::go::GoPath;
 use super::greeter::{self, Greeter};
 use super::process::{Background, Frozen};
-use crate::cluster::eventually;
 use crate::manual::{ExampleDir, build_go, node_modules};
 use crate::services::leader_pid;
 use crate::tidy::repo_root;

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, python};
+use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 
 use super::process::Background;
-use crate::cluster::eventually;
 use crate::tidy::repo_root;
 
 pub(super) struct Fixture {

@@ -6,11 +6,11 @@ use std::process::Command;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_tests::Cluster;
+use kontiki_wait::blocking::eventually;
 use serde_json::json;
 
 use super::greeter::Greeter;
 use super::process::Background;
-use crate::cluster::eventually;
 use crate::tidy::repo_root;
 
 pub(super) struct Gate {

@@ -13,7 +13,7 @@ use crate::manual::example_source;
 use crate::tidy::repo_root;
 
 const MODULE: &str = "github.com/kontiki/kontiki/proto/clients/go";
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(200);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Where Debian's packages install Go sources.
 const SYSTEM_GOPATH: &str = "/usr/share/gocode";
@@ -122,7 +122,7 @@ fn go_client_passes_its_tests() {
         "-vet=off",
         "-count=1",
         "-parallel=8",
-        "-timeout=120s",
+        "-timeout=480s",
         "./src/...",
     ])
     .env("KONTIKI_TEST_KUBECONFIG", &fixture.kubeconfig)

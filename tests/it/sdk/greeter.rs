@@ -6,12 +6,12 @@ use std::process::Command;
 use kontiki_sdk::proto::PatchType;
 use kontiki_sdk::{Api, Client, Config, Key, Selection};
 use kontiki_tests::Cluster;
+use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::fixture::python_with_sdk;
 use super::process::Background;
-use crate::cluster::eventually;
 use crate::manual::example_source;
 
 pub(super) const PAGE: &str = "docs/grpc-clients.md";

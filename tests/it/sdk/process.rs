@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use kontiki_tests::Cluster;
+use kontiki_wait::blocking::eventually;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-use crate::cluster::eventually;
 
 /// A process that is killed when this is dropped. A test that fails shows its stderr.
 pub(super) struct Background {

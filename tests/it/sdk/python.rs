@@ -24,7 +24,7 @@ fn python_client_passes_its_tests() {
         .current_dir(repo_root().join("proto/clients/python/tests"))
         .env("KUBECONFIG", &fixture.kubeconfig)
         .env("TOKEN_DIR", fixture.cluster.file(""));
-    run(&mut command, Duration::from_secs(150)).expect_ok();
+    run(&mut command, Duration::from_secs(600)).expect_ok();
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, python};
+use kontiki_wait::blocking::eventually;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -14,7 +15,6 @@ use super::go::GoPath;
 use super::greeter::{self, Greeter};
 use super::history::History;
 use super::process::Frozen;
-use crate::cluster::eventually;
 use crate::services::leader_pid;
 
 const MUTANT: &str = "go-unfenced";

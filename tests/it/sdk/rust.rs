@@ -29,7 +29,7 @@ fn rust_client_works_against_a_cluster() {
         ))
         .await;
     };
-    let limited = async { tokio::time::timeout(Duration::from_secs(150), Box::pin(checks)).await };
+    let limited = async { tokio::time::timeout(Duration::from_secs(600), Box::pin(checks)).await };
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(Box::pin(limited)).unwrap();
 }

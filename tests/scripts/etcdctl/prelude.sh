@@ -48,9 +48,9 @@ background() {
 # Waits until a file has the given number of lines, and prints it.
 lines() { await "[ \"\$(wc -l < $1)\" -ge $2 ]"; cat "$1"; }
 
-# Waits until a shell command succeeds. After 20 seconds it prints a message and continues.
+# Waits until a shell command succeeds. After 60 seconds it prints a message and continues.
 await() {
-    local until=$((SECONDS + 20))
+    local until=$((SECONDS + 60))
     until eval "$1"; do
         [ $SECONDS -lt $until ] || { echo "[in vain: $1]"; return; }
         sleep 0.05

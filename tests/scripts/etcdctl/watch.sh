@@ -31,10 +31,11 @@ e watch w --rev=3
 mkfifo words
 exec 7<> words
 background interactive watch -i <&7
-echo 'watch i' >&7
-echo 'watch --prefix j/ --prev-kv' >&7
-sleep 1
+next=$(($(revision) + 1))
+echo "watch i --rev=$next" >&7
+echo "watch --prefix j/ --prev-kv --rev=$next" >&7
 e put i 1
+lines interactive 3 > /dev/null
 e put j/2 2
 e put j/2 3
 lines interactive 11

@@ -29,6 +29,16 @@ pub async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> b
     .await;
 }
 
+/// Like [`eventually`], for a condition that awaits nothing. Use it where the future must be `Send`,
+/// which the compiler cannot prove for an async closure.
+pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        check_deadline(start, description, &false);
+        pause(start).await;
+    }
+}
+
 /// Repeats `attempt` until it succeeds, and returns its value.
 ///
 /// # Panics
@@ -43,7 +53,7 @@ pub async fn until_ok<T, E: Debug>(
             Ok(value) => return value,
             Err(error) => check_deadline(start, description, &error),
         }
-        sleep((start.elapsed() / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+        pause(start).await;
     }
 }
 
@@ -64,6 +74,10 @@ pub async fn let_time_pass(duration: Duration) {
 /// Waits between two steps of a load, to limit its rate.
 pub async fn pace(interval: Duration) {
     sleep(interval).await;
+}
+
+async fn pause(start: Instant) {
+    sleep((start.elapsed() / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
 }
 
 #[track_caller]
