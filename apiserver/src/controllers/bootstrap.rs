@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 use super::context::ControllerContext;
 use super::kubernetes_endpoints::{self, EndpointsObject, ServerAddresses, ServerProber};
+use super::service_cidrs;
 use super::{flow_control, rbac};
 use crate::error::Result;
 use crate::request::options::server_write_options;
@@ -407,7 +408,7 @@ impl BootstrapController {
         json!({
             "apiVersion": "networking.k8s.io/v1",
             "kind": "ServiceCIDR",
-            "metadata": {"name": DEFAULT_SERVICE_CIDR},
+            "metadata": {"name": DEFAULT_SERVICE_CIDR, "finalizers": [service_cidrs::FINALIZER]},
             "spec": {"cidrs": cidrs},
             "status": {"conditions": [ready]},
         })

@@ -18,7 +18,7 @@ use crate::util::env::EnvExt as _;
 use crate::verbs::update::Update;
 
 const GROUP: &str = "networking.k8s.io";
-const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
+pub(super) const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 /// A check is cheap, because it reads a few objects from the watch cache.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -6,7 +6,6 @@
 //! permission fails this test until it is added here.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::routing::any;
@@ -24,12 +23,13 @@ use kontiki_proto::api::{self};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::{ResourceType, Verb};
 use kontiki_typed::service::{Service, Services};
+use kontiki_wait::eventually;
 use prost::Message as _;
 use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config};
 use crate::grpc_operation::{EncodedCall, Operation, api_verb, stream_call};
-use crate::helpers::{core_resource, eventually};
+use crate::helpers::core_resource;
 use crate::typed_client::TypedClient;
 
 /// The name of every requested object, and of the node that owns those objects.
@@ -308,12 +308,7 @@ async fn start() -> Server {
                 .await;
         }
     }
-    eventually("the server's background writes have finished", async || {
-        let before = server.kv.revisions().revision;
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        server.kv.revisions().revision == before
-    })
-    .await;
+    server.activity.wait_until_idle().await;
     server
 }
 

@@ -2,10 +2,11 @@
 
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::{core_resource, eventually};
+use crate::helpers::core_resource;
 use crate::mock_server::{MockServer, patch_response};
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";

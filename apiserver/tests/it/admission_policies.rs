@@ -1,13 +1,11 @@
 //! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: denials, warnings, mutations and type
 //! checking.
 
-use std::time::Duration;
-
 use http::Method;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::{BOB_TOKEN, Server};
-use crate::helpers::eventually;
 
 const ADMISSION_API: &str = "/apis/admissionregistration.k8s.io/v1";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -40,7 +38,7 @@ impl Server {
             .post_policy_object(&format!("{kind}Binding"), "b", &binding)
             .await;
         assert_eq!(code, 201, "{response}");
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        self.activity.wait_until_idle().await;
     }
 }
 
@@ -141,7 +139,7 @@ async fn validating_policy_denies_based_on_params() {
             .0,
         201
     );
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    server.activity.wait_until_idle().await;
     let bob = format!("Bearer {BOB_TOKEN}");
     for (size, code) in [(1, 201), (2, 403)] {
         let headers = [
@@ -260,7 +258,7 @@ async fn mutating_policy_modifies_objects() {
             .0,
         200
     );
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    server.activity.wait_until_idle().await;
     let (code, created) = server.post(CONFIG_MAPS, &config_map("a", 7)).await;
     assert_eq!(
         (

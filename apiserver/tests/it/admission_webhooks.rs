@@ -55,9 +55,7 @@ impl Server {
             )
             .await;
         assert_eq!(code, 201, "{response}");
-        // The server learns of configurations through a watch, so give the watch time to deliver
-        // this one.
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        self.activity.wait_until_idle().await;
     }
 }
 
@@ -478,7 +476,7 @@ async fn webhooks_match_by_namespace_selector_and_skip_their_own_configuration()
             .0,
         200
     );
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    server.activity.wait_until_idle().await;
     assert_eq!(
         server
             .post(

@@ -8,11 +8,11 @@ use http::{Method, Request, Response};
 use kontiki_apiserver::ClientIdentity;
 use kontiki_base::kv::PutReq;
 use kontiki_mvcc::{Command, LocalKv};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::common::{self, ADMIN_TOKEN, BOB_TOKEN, Pki, Server};
-use crate::helpers::eventually;
 use crate::mock_server::{MockServer, json_response};
 use crate::watch_resume::PartitionableKv;
 
@@ -90,19 +90,12 @@ pub(crate) fn api_service(backend: &MockServer, service: &str) -> Value {
 impl Server {
     /// Waits until the APIService's condition has this reason, and returns the condition's message.
     pub(crate) async fn wait_for_api_service_reason(&self, reason: &str) -> String {
-        let mut condition = Value::Null;
-        for _ in 0..300 {
-            condition = self
-                .get(&format!("{API_SERVICES}/v1beta1.metrics.test.io"))
-                .await
-                .1["status"]["conditions"][0]
-                .clone();
-            if condition["reason"] == reason {
-                return condition["message"].as_str().unwrap().to_owned();
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        panic!("timed out waiting for the reason {reason}; last condition: {condition}");
+        let path = format!("{API_SERVICES}/v1beta1.metrics.test.io");
+        let condition = |service: &Value| service["status"]["conditions"][0].clone();
+        let service = self
+            .wait_for_object(&path, |_, service| condition(service)["reason"] == reason)
+            .await;
+        condition(&service)["message"].as_str().unwrap().to_owned()
     }
 }
 
@@ -248,8 +241,7 @@ async fn unavailable_api_service_does_not_affect_other_apis() {
             .0,
         200
     );
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(server.get(PODS).await.0, 404);
+    server.wait_for_object(PODS, |code, _| code == 404).await;
 }
 
 #[tokio::test]

@@ -12,10 +12,11 @@ use kontiki_apiserver::{
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::{SECRETS, core_resource, eventually};
+use crate::helpers::{SECRETS, core_resource};
 use crate::mock_server::MockServer;
 use crate::typed_client::TypedClient;
 

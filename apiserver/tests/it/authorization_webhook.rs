@@ -13,10 +13,11 @@ use kontiki_apiserver::{
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api;
 use kontiki_proto::api::resources_client::ResourcesClient;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::{assert_rejected, core_resource, eventually};
+use crate::helpers::{assert_rejected, core_resource};
 use crate::mock_server::{MockServer, json_response};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";

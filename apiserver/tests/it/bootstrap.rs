@@ -1,8 +1,7 @@
 //! Bootstrap objects: the `kubernetes` and `kube-dns` Services, ServiceCIDR and IPAddress objects,
 //! and waiting for a new namespace's default ServiceAccount.
 
-use std::time::Duration;
-
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::Server;
@@ -15,18 +14,20 @@ async fn kubernetes_and_kube_dns_services_are_recreated() {
         ("kube-system/services/kube-dns", "10.96.0.10"),
     ] {
         let path = &format!("/api/v1/namespaces/{path}");
-        wait_for_object(&server, path, |code, current| {
-            code == 200 && current["spec"]["clusterIP"] == address
-        })
-        .await;
+        server
+            .wait_for_object(path, |code, current| {
+                code == 200 && current["spec"]["clusterIP"] == address
+            })
+            .await;
         let (_, before) = server.get(path).await;
         assert_eq!(server.delete(path, &Value::Null).await.0, 200);
-        wait_for_object(&server, path, |code, current| {
-            code == 200
-                && current["spec"] == before["spec"]
-                && current["metadata"]["uid"] != before["metadata"]["uid"]
-        })
-        .await;
+        server
+            .wait_for_object(path, |code, current| {
+                code == 200
+                    && current["spec"] == before["spec"]
+                    && current["metadata"]["uid"] != before["metadata"]["uid"]
+            })
+            .await;
     }
 }
 
@@ -49,13 +50,17 @@ async fn pod_creation_waits_for_the_default_service_account() {
         .post("/api/v1/namespaces/n/pods", &pod("other"))
         .await;
     assert_eq!(code, 403, "{status}");
+    server.activity.wait_until_idle().await;
     let creating = tokio::spawn({
         let server = server.clone();
         let pod = pod("");
         async move { server.post("/api/v1/namespaces/n/pods", &pod).await }
     });
     // Simulate a ServiceAccount controller that is slightly late.
-    tokio::time::sleep(Duration::from_millis(150)).await;
+    eventually("the create waits", async || {
+        server.activity.is_busy() || creating.is_finished()
+    })
+    .await;
     assert_eq!(
         server
             .post(
@@ -96,10 +101,11 @@ async fn cluster_ips_have_ip_address_objects() {
         created["spec"]["clusterIP"].as_str().unwrap()
     );
     let parent = json!({"resource": "services", "namespace": "default", "name": "a"});
-    wait_for_object(&server, &address, |code, object| {
-        code == 200 && object["spec"]["parentRef"] == parent
-    })
-    .await;
+    server
+        .wait_for_object(&address, |code, object| {
+            code == 200 && object["spec"]["parentRef"] == parent
+        })
+        .await;
     assert_eq!(
         server.get(&format!("{addresses}/10.96.0.1")).await.1["spec"]["parentRef"]["name"],
         "kubernetes"
@@ -108,23 +114,24 @@ async fn cluster_ips_have_ip_address_objects() {
     let user_created = json!({"metadata": {"name": "fe80::1"}, "spec": {"parentRef": parent}});
     assert_eq!(server.post(addresses, &user_created).await.0, 201);
     server.delete(&address, &Value::Null).await;
-    wait_for_object(&server, &address, |code, _| code == 200).await;
+    server
+        .wait_for_object(&address, |code, _| code == 200)
+        .await;
     server.delete(&format!("{services}/a"), &Value::Null).await;
-    wait_for_object(&server, &address, |code, _| code == 404).await;
+    server
+        .wait_for_object(&address, |code, _| code == 404)
+        .await;
     assert_eq!(server.get(&format!("{addresses}/fe80::1")).await.0, 200);
 }
 
-/// Polls `path` until the status code and object satisfy `condition`.
-async fn wait_for_object(server: &Server, path: &str, condition: impl Fn(u16, &Value) -> bool) {
-    for _ in 0..400 {
-        let (code, object) = server.get(path).await;
-        if condition(code, &object) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    panic!(
-        "{path} did not reach the expected state: {:?}",
-        server.get(path).await
+#[tokio::test]
+async fn default_service_cidr_is_created_with_its_finalizer() {
+    let server = Server::start().await;
+    let path = "/apis/networking.k8s.io/v1/servicecidrs?watch=1&resourceVersion=1";
+    let created = server.watch(path).await.next().await.unwrap();
+    assert_eq!(
+        created["object"]["metadata"]["finalizers"],
+        json!(["networking.k8s.io/service-cidr-finalizer"]),
+        "{created}"
     );
 }

@@ -1,7 +1,5 @@
 //! Bootstrap tokens: authentication, the signatures in `cluster-info`, and expiry.
 
-use std::time::Duration;
-
 use http::Method;
 use serde_json::{Value, json};
 
@@ -41,13 +39,9 @@ async fn whoami(server: &Server, token: &str) -> (u16, Value) {
 }
 
 async fn wait_for(server: &Server, path: &str, is_done: impl Fn(&Value) -> bool) {
-    for _ in 0..500 {
-        if is_done(&server.get(path).await.1) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("{path} is still {}", server.get(path).await.1);
+    server
+        .wait_for_object(path, |_, object| is_done(object))
+        .await;
 }
 
 #[tokio::test]

@@ -4,7 +4,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request};
@@ -17,11 +16,15 @@ use kontiki_base::kv::{
 use kontiki_base::{BoxFuture, LeaseId, Revision, Term, limits};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::env::SystemEnv;
+use kontiki_wait::in_time;
+use kontiki_wait::until_ok;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde_json::Value;
 use tokio::net::TcpStream;
+
+use crate::activity::Activity;
 
 /// Bearer token of the user `admin`, a member of `system:masters`.
 pub(crate) const ADMIN_TOKEN: &str = "admintoken";
@@ -78,6 +81,7 @@ pub(crate) struct Server {
     pub(crate) handle: ApiHandle,
     pub(crate) kv: LocalKv,
     pub(crate) pki: Pki,
+    pub(crate) activity: Arc<Activity>,
 }
 
 impl Server {
@@ -89,35 +93,48 @@ impl Server {
         Self::start_with(pki, kv, config).await
     }
 
-    /// Like [`Self::start`], but with the given configuration.
-    pub(crate) async fn start_with(pki: Pki, kv: LocalKv, config: ApiConfig) -> Self {
+    /// Starts a server without waiting for it.
+    pub(crate) async fn spawn(pki: Pki, kv: LocalKv, mut config: ApiConfig) -> Self {
+        let activity = Arc::new(Activity::new(config.env));
+        config.env = activity.clone();
         let handle = ApiServer::start(config).await.unwrap();
-        let server = Self { handle, kv, pki };
-        for _ in 0..200 {
-            let ready = server.get("/readyz").await.0 == 200;
-            if ready
-                && server
-                    .get("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes")
-                    .await
-                    .0
-                    == 200
-            {
-                server.wait_until_idle().await;
-                return server;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+        Self {
+            handle,
+            kv,
+            pki,
+            activity,
         }
-        panic!("the API server did not become ready");
     }
 
-    /// Waits until the server has finished its bootstrap writes, because some tests count
-    /// revisions.
-    async fn wait_until_idle(&self) {
-        let mut last_revision = None;
-        while last_revision != Some(self.kv.revisions().revision) {
-            last_revision = Some(self.kv.revisions().revision);
-            tokio::time::sleep(Duration::from_millis(150)).await;
+    /// Like [`Self::start`], but with the given configuration.
+    pub(crate) async fn start_with(pki: Pki, kv: LocalKv, config: ApiConfig) -> Self {
+        let server = Self::spawn(pki, kv, config).await;
+        for path in [
+            "/readyz",
+            "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes",
+        ] {
+            server.wait_for_object(path, |code, _| code == 200).await;
         }
+        // Some tests count revisions.
+        server.activity.wait_until_idle().await;
+        server
+    }
+
+    /// Polls `path` until the status code and object satisfy `condition`, and returns the object.
+    pub(crate) async fn wait_for_object(
+        &self,
+        path: &str,
+        condition: impl Fn(u16, &Value) -> bool,
+    ) -> Value {
+        until_ok(path, async || {
+            let (code, object) = self.get(path).await;
+            if condition(code, &object) {
+                Ok(object)
+            } else {
+                Err((code, object))
+            }
+        })
+        .await
     }
 
     pub(crate) fn addr(&self) -> SocketAddr {
@@ -321,9 +338,7 @@ impl WatchReader {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).unwrap());
             }
-            let frame = tokio::time::timeout(Duration::from_secs(20), self.body.frame())
-                .await
-                .expect("timed out waiting for a watch event")?;
+            let frame = in_time("a watch event arrives", self.body.frame()).await?;
             if let Ok(data) = frame.unwrap().into_data() {
                 self.buffer.extend_from_slice(&data);
             }

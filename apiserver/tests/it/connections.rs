@@ -20,13 +20,14 @@ use kontiki_base::{BoxFuture, limits};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::revocation::client_key_id;
+use kontiki_wait::eventually;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::json;
 use tokio::sync::Notify;
 
 use crate::common::{ADMIN_TOKEN, Pki, Server, config};
-use crate::helpers::{SECRETS, eventually};
+use crate::helpers::SECRETS;
 
 const DAY_SECONDS: i64 = 86_400;
 

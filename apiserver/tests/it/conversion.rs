@@ -108,13 +108,8 @@ impl Server {
             )
             .await;
         assert_eq!(code, 201, "{response}");
-        for _ in 0..100 {
-            if self.get(&format!("{GROUP}/v2")).await.0 == 200 {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        panic!("timed out waiting for the CRD to be served");
+        self.wait_for_object(&format!("{GROUP}/v2"), |code, _| code == 200)
+            .await;
     }
 }
 
@@ -274,7 +269,7 @@ async fn old_objects_are_converted_after_the_storage_version_changes() {
             .0,
         200
     );
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    server.activity.wait_until_idle().await;
     assert_eq!(
         server
             .post(

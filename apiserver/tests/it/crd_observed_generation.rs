@@ -1,9 +1,9 @@
 //! The status of a CRD says which generation the CRD controller has processed.
 
+use kontiki_wait::eventually;
 use serde_json::json;
 
 use crate::common::Server;
-use crate::helpers::eventually;
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 

@@ -1,8 +1,6 @@
 //! CustomResourceDefinitions (CRDs): custom resources are served like built-in resources, and are
 //! deleted with their CRD.
 
-use std::time::Duration;
-
 use http::Method;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
@@ -81,21 +79,6 @@ fn foo_crd() -> Value {
     })
 }
 
-async fn wait_for_object(
-    server: &Server,
-    path: &str,
-    condition: impl Fn(u16, &Value) -> bool,
-) -> Value {
-    for _ in 0..300 {
-        let (code, value) = server.get(path).await;
-        if condition(code, &value) {
-            return value;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("{path} did not reach the expected state");
-}
-
 fn is_established(code: u16, value: &Value) -> bool {
     let conditions = value["status"]["conditions"]
         .as_array()
@@ -115,7 +98,9 @@ async fn start_with(crd: &Value) -> Server {
     let server = Server::start().await;
     let (code, created) = server.post(CRDS, crd).await;
     assert_eq!(code, 201, "{created}");
-    wait_for_object(&server, &format!("{CRDS}/foos.ex.com"), is_established).await;
+    server
+        .wait_for_object(&format!("{CRDS}/foos.ex.com"), is_established)
+        .await;
     server
 }
 
@@ -130,7 +115,9 @@ async fn change_schema(server: &Server, change: impl Fn(&mut Value)) {
     let before = hash(&server.get("/openapi/v3").await.1);
     let (code, updated) = server.put(&path, &crd).await;
     assert_eq!(code, 200, "{updated}");
-    wait_for_object(server, "/openapi/v3", |_, index| hash(index) != before).await;
+    server
+        .wait_for_object("/openapi/v3", |_, index| hash(index) != before)
+        .await;
 }
 
 fn foo(name: &str, spec: Value) -> Value {
@@ -258,10 +245,9 @@ async fn new_default_is_applied_to_stored_objects_on_read() {
             json!({"type": "integer", "default": 7});
     }
     assert_eq!(server.put(&path, &crd).await.0, 200);
-    let fetched = wait_for_object(&server, &format!("{FOOS}/f"), |_, foo| {
-        foo["spec"]["size"] == 7
-    })
-    .await;
+    let fetched = server
+        .wait_for_object(&format!("{FOOS}/f"), |_, foo| foo["spec"]["size"] == 7)
+        .await;
     assert_eq!(rv(&fetched), rv(&created));
     assert_eq!(server.get(FOOS).await.1["items"][0]["spec"]["size"], 7);
     let mut watch = server
@@ -430,14 +416,14 @@ async fn crd_deletion_deletes_its_custom_resources() {
         (code, &deleting["kind"]),
         (200, &json!("CustomResourceDefinition"))
     );
-    wait_for_object(&server, &format!("{CRDS}/foos.ex.com"), |code, _| {
-        code == 404
-    })
-    .await;
-    wait_for_object(&server, FOOS, |code, value| {
-        code == 404 && value == "404 page not found\n"
-    })
-    .await;
+    server
+        .wait_for_object(&format!("{CRDS}/foos.ex.com"), |code, _| code == 404)
+        .await;
+    server
+        .wait_for_object(FOOS, |code, value| {
+            code == 404 && value == "404 page not found\n"
+        })
+        .await;
     for _ in 0..3 {
         assert_eq!(watch.next_event().await.0, "DELETED");
     }
@@ -752,12 +738,13 @@ async fn crd_with_conflicting_names_waits_until_they_are_free() {
     conflicting["metadata"]["name"] = json!("afoos.ex.com");
     conflicting["spec"]["names"] = json!({"plural": "afoos", "singular": "afoo", "kind": "Foo"});
     assert_eq!(server.post(CRDS, &conflicting).await.0, 201);
-    let rejected_crd = wait_for_object(&server, &format!("{CRDS}/afoos.ex.com"), |_, d| {
-        d["status"]["conditions"]
-            .as_array()
-            .is_some_and(|c| c.len() == 2)
-    })
-    .await;
+    let rejected_crd = server
+        .wait_for_object(&format!("{CRDS}/afoos.ex.com"), |_, d| {
+            d["status"]["conditions"]
+                .as_array()
+                .is_some_and(|c| c.len() == 2)
+        })
+        .await;
     let conditions = &rejected_crd["status"]["conditions"];
     assert_eq!(
         (&conditions[0]["reason"], &conditions[1]["status"]),
@@ -771,7 +758,9 @@ async fn crd_with_conflicting_names_waits_until_they_are_free() {
     server
         .delete(&format!("{CRDS}/foos.ex.com"), &Value::Null)
         .await;
-    wait_for_object(&server, &format!("{CRDS}/afoos.ex.com"), is_established).await;
+    server
+        .wait_for_object(&format!("{CRDS}/afoos.ex.com"), is_established)
+        .await;
 }
 
 #[tokio::test]

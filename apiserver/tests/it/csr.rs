@@ -10,11 +10,11 @@ use http_body_util::BodyExt as _;
 use kontiki_apiserver::{SecurityConfig, SecuritySettings, SigningSettings};
 use kontiki_mvcc::LocalKv;
 use kontiki_registry::csr::{API_CLIENT_SIGNER, GROUP, KUBELET_CLIENT_SIGNER};
+use kontiki_wait::eventually;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::eventually;
 
 const CSRS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 

@@ -1,9 +1,9 @@
 //! A custom resource has exactly the `status` that its clients wrote, even an empty one.
 
+use kontiki_wait::eventually;
 use serde_json::json;
 
 use crate::common::Server;
-use crate::helpers::eventually;
 
 #[tokio::test]
 async fn empty_status_is_neither_added_nor_removed() {

@@ -14,13 +14,14 @@ use kontiki_proto::api::{self};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::{ResourceType, Subresource, Verb};
 use kontiki_typed::service::{self, Services};
+use kontiki_wait::eventually;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use crate::common::Server;
 use crate::grpc_operation::{self, Operation, api_verb, stream_call};
-use crate::helpers::{core_resource, eventually};
+use crate::helpers::core_resource;
 use crate::mock_server::MockServer;
 
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";

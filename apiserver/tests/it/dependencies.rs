@@ -14,13 +14,14 @@ use kontiki_apiserver::{
     SecuritySettings, TokenWebhookSettings,
 };
 use kontiki_mvcc::LocalKv;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::audit::audit_settings;
 use crate::common::Server;
 use crate::encryption::{aesgcm_provider, write_config};
-use crate::helpers::{SECRETS, eventually};
+use crate::helpers::SECRETS;
 use crate::mock_server::{MockServer, json_response};
 
 const AUDIT_SECRETS: &str = " [{level: Metadata, resources: [{resources: [secrets]}]}]";

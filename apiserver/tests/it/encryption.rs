@@ -16,11 +16,12 @@ use kontiki_proto::kms::key_management_service_server::{
 use kontiki_proto::kms::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, StatusRequest, StatusResponse,
 };
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
 
 use crate::common::Server;
-use crate::helpers::{SECRETS, eventually};
+use crate::helpers::SECRETS;
 
 pub(crate) fn aesgcm_provider(name: &str) -> Value {
     json!({"aesgcm": {"keys": [{"name": name, "secret": format!("{name:A<43}=")}]}})

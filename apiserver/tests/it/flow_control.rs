@@ -4,11 +4,12 @@
 use http::Method;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::common::{BOB_TOKEN, Server};
-use crate::helpers::{SECRETS, core_resource, eventually};
+use crate::helpers::{SECRETS, core_resource};
 
 const FLOW_SCHEMAS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas";
 const PRIORITY_LEVELS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations";

@@ -7,6 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use http::{Request, Response};
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self, EventType};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -14,7 +15,6 @@ use tonic::transport::Channel;
 use crate::aggregation::{API_SERVICES, api_service};
 use crate::common::Server;
 use crate::connections::start_with_clock;
-use crate::helpers::eventually;
 use crate::mock_server::{Hang, MockServer, json_response};
 
 const VERSION: &str = "/apis/metrics.test.io/v1beta1";

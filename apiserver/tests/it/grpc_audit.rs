@@ -2,11 +2,12 @@
 //! transaction.
 
 use kontiki_mvcc::LocalKv;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::audit::{audit_settings, read_events};
 use crate::common::{BOB_TOKEN, Server};
-use crate::helpers::{SECRETS, eventually};
+use crate::helpers::SECRETS;
 use crate::typed_client::{TypedClient, bytes};
 
 const RULES: &str = "

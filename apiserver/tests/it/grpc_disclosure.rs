@@ -3,11 +3,12 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use http::Method;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::common::{Server, rv};
-use crate::helpers::{SECRETS, eventually};
+use crate::helpers::SECRETS;
 use crate::typed_client::{TypedClient, bytes};
 
 async fn client_of_bob(server: &Server) -> TypedClient {

@@ -9,11 +9,11 @@ use kontiki_apiserver::MemoryAllowance;
 use kontiki_proto::api;
 use kontiki_proto::api::discovery_client::DiscoveryClient;
 use kontiki_proto::api::watches_client::WatchesClient;
+use kontiki_wait::eventually;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::common::Server;
-use crate::helpers::eventually;
 use crate::typed_client::TypedClient;
 
 #[tokio::test]

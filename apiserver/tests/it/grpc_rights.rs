@@ -13,12 +13,12 @@ use hyper::client::conn::http2::SendRequest;
 use kontiki_mvcc::LocalKv;
 use kontiki_registry::resource_table::Registry;
 use kontiki_typed::service::{Method, Service, Services, Verb};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::audit::audit_settings;
 use crate::common::Server;
 use crate::grpc_operation::{Operation, api_verb, collection_path, transaction};
-use crate::helpers::eventually;
 use crate::samples::{Samples, distinct_methods, namespace_of};
 
 const RULES: &str = "

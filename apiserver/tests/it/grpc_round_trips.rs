@@ -1,9 +1,10 @@
 //! Reading an object over gRPC and writing it back loses nothing, or is refused.
 
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::{SECRETS, eventually};
+use crate::helpers::SECRETS;
 use crate::typed_client::TypedClient;
 
 const GADGETS: &str = "/apis/example.com/v1/namespaces/default/gadgets";

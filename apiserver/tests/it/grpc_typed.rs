@@ -8,12 +8,13 @@ use http::Method;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::{api, typed};
 use kontiki_registry::protobuf;
+use kontiki_wait::eventually;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::common::{BOB_TOKEN, Server, rv};
-use crate::helpers::{core_resource, eventually};
+use crate::helpers::core_resource;
 use crate::typed_client::TypedClient;
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -258,7 +259,7 @@ async fn role_binding_allows_a_get_of_its_namespace_but_no_list() {
         bob.call("core.v1.Namespaces/Get", json!({"name": "default"}))
             .await
     };
-    crate::helpers::eventually("the binding is in effect", async || get().await.is_ok()).await;
+    eventually("the binding is in effect", async || get().await.is_ok()).await;
     for method in ["core.v1.Namespaces/List", "core.v1.Namespaces/Watch"] {
         let request = json!({"fieldSelector": "metadata.name=default"});
         let error = bob.call(method, request).await.unwrap_err();

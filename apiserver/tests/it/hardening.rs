@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::Method;
 use kontiki_apiserver::SecuritySettings;
 use kontiki_mvcc::LocalKv;
+use kontiki_wait::eventually;
 use rustls::CipherSuite;
 use rustls::crypto::ring::{cipher_suite, default_provider};
 use rustls::pki_types::CertificateDer;
@@ -12,7 +13,6 @@ use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::eventually;
 
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 

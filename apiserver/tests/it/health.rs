@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kontiki_apiserver::ApiServer;
 use kontiki_mvcc::LocalKv;
 use serde_json::Value;
 
@@ -59,8 +58,8 @@ async fn livez_passes_while_the_server_waits_for_the_store() {
     let pki = Pki::new();
     let kv = LocalKv::new();
     kv.close();
-    let handle = ApiServer::start(config(&pki, &kv)).await.unwrap();
-    let server = Server { handle, kv, pki };
+    let config = config(&pki, &kv);
+    let server = Server::spawn(pki, kv, config).await;
     let (code, healthz) = get_text(&server, "/healthz").await;
     assert!(
         code == 500 && healthz.contains("[-]poststarthook/bootstrap-controller failed"),

@@ -1,7 +1,5 @@
-//! Shared test helpers: starting a server with security settings, impersonated requests, RBAC
-//! grants, and polling.
-
-use std::time::Duration;
+//! Shared test helpers: starting a server with security settings, impersonated requests, and RBAC
+//! grants.
 
 use base64::Engine as _;
 use http::Method;
@@ -10,23 +8,13 @@ use kontiki_mvcc::LocalKv;
 use kontiki_proto::api;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dial::DialOptions;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config};
 use crate::mock_server::MockServer;
 
 pub(crate) const SECRETS: &str = "/api/v1/namespaces/default/secrets";
-
-/// Polls until `condition` is true. Panics after about a minute.
-pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    for _ in 0..1_500 {
-        if condition().await {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(40)).await;
-    }
-    panic!("timed out waiting for: {description}");
-}
 
 /// Returns the gRPC identifier of a resource in the core API group.
 pub(crate) fn core_resource(plural: &str) -> Option<api::Resource> {

@@ -10,11 +10,13 @@ use kontiki_mvcc::LocalKv;
 use kontiki_proto::api;
 use kontiki_proto::api::history_client::HistoryClient;
 use kontiki_proto::api::list_changes_response::Item;
+use kontiki_wait::eventually;
+use kontiki_wait::let_time_pass;
 use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config};
 use crate::encryption::{aesgcm_provider, write_config};
-use crate::helpers::{SECRETS, assert_rejected, core_resource, eventually};
+use crate::helpers::{SECRETS, assert_rejected, core_resource};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const A_DAY: HistorySettings = HistorySettings {
@@ -58,7 +60,7 @@ async fn wait_for_batch(kv: &LocalKv) {
 /// Returns a time after all changes so far, and before all later ones.
 async fn now() -> jiff::Timestamp {
     let time = jiff::Timestamp::now();
-    tokio::time::sleep(Duration::from_millis(5)).await;
+    let_time_pass(Duration::from_millis(5)).await;
     time
 }
 

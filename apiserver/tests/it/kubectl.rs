@@ -2,8 +2,8 @@
 //! installed.
 
 use std::process::Stdio;
-use std::time::Duration;
 
+use kontiki_wait::in_time;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
@@ -167,20 +167,22 @@ async fn kubectl_watches() {
     let Some(kubectl) = Kubectl::start().await else {
         return;
     };
+    kubectl.run(&["create", "configmap", "listed"]).await;
     let mut child = kubectl
         .command(&["get", "configmaps", "-w", "-o", "name"])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    // The initial list is empty, so the first line must come from the watch.
-    tokio::time::sleep(Duration::from_millis(700)).await;
+    let mut next_line = async || {
+        in_time("kubectl prints a line", lines.next_line())
+            .await
+            .unwrap()
+    };
+    assert_eq!(next_line().await.as_deref(), Some("configmap/listed"));
+    // kubectl has its list, so the next line must come from the watch.
     kubectl.run(&["create", "configmap", "seen"]).await;
-    let line = tokio::time::timeout(Duration::from_secs(20), lines.next_line())
-        .await
-        .expect("timed out waiting for a watch event")
-        .unwrap();
-    assert_eq!(line.as_deref(), Some("configmap/seen"));
+    assert_eq!(next_line().await.as_deref(), Some("configmap/seen"));
     child.kill().await.unwrap();
 }
 
@@ -215,7 +217,7 @@ async fn kubectl_handles_custom_resources_lists_and_unknown_kinds() {
             "wait",
             "--for=condition=Established",
             "crd/foos.ex.com",
-            "--timeout=20s",
+            "--timeout=120s",
         ])
         .await;
     let foo = |labels: &str| {

@@ -2,10 +2,10 @@
 
 use kontiki_base::kv::Kv as _;
 use kontiki_mvcc::LocalKv;
+use kontiki_wait::eventually;
 use serde_json::json;
 
 use crate::common::{Pki, Server, config};
-use crate::helpers::eventually;
 
 const ENDPOINTS: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
 

@@ -14,6 +14,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kontiki_apiserver::ClientIdentity;
 use kontiki_mvcc::LocalKv;
+use kontiki_wait::pace;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
@@ -69,7 +70,7 @@ async fn start_log_agent(pki: &Pki, lines: usize) -> SocketAddr {
                             let first_line = first_line.clone();
                             async move {
                                 if n > 0 {
-                                    tokio::time::sleep(Duration::from_millis(50)).await;
+                                    pace(Duration::from_millis(50)).await;
                                 }
                                 let line = if n == 0 {
                                     first_line

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod access_matrix;
+mod activity;
 mod admission;
 mod admission_plugins;
 mod admission_policies;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use http::Method;
 use kontiki_apiserver::StaticToken;
 use kontiki_mvcc::LocalKv;
+use kontiki_wait::eventually;
 use serde_json::json;
 
 use crate::common::{Pki, Server, config};
-use crate::helpers::eventually;
 use crate::mock_server::{MockServer, json_response};
 
 async fn scrape(server: &Server) -> String {

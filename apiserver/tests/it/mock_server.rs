@@ -14,6 +14,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kontiki_base::kv::PutReq;
 use kontiki_mvcc::Command;
+use kontiki_wait::let_time_pass;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::PrivateKeyDer;
@@ -91,7 +92,7 @@ impl MockServer {
                             request_log
                                 .lock()
                                 .push(serde_json::from_slice(request.body()).unwrap_or_default());
-                            tokio::time::sleep(delay).await;
+                            let_time_pass(delay).await;
                             let response = handler(&request);
                             if response.extensions().get::<Hang>().is_some() {
                                 std::future::pending::<()>().await;

@@ -12,11 +12,12 @@ use kontiki_base::{BoxFuture, LeaseId, Revision, Term, local_storage};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::common::{Pki, Server, config};
-use crate::helpers::{SECRETS, core_resource, eventually};
+use crate::helpers::{SECRETS, core_resource};
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";
 const N1: &str = "system:node:n1";

@@ -2,10 +2,10 @@
 
 use http::Method;
 use kontiki_apiserver::SecuritySettings;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::eventually;
 
 const ROLE: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles/kontiki:legacy-agents";
 

@@ -2,10 +2,10 @@
 //! subresources, other objects and RBAC. Its rules have unit tests in the registry crate.
 
 use http::Method;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::eventually;
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";
 const N1: &str = "system:node:n1";

@@ -5,10 +5,11 @@ use std::path::Path;
 use http::Method;
 use kontiki_apiserver::{AdmissionSettings, SecurityConfig, SecuritySettings};
 use kontiki_mvcc::LocalKv;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::{assert_rejected, eventually};
+use crate::helpers::assert_rejected;
 
 const DEFAULT: &str = "/api/v1/namespaces/default";
 

@@ -4,11 +4,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use kontiki_registry::time;
+use kontiki_wait::eventually;
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::{assert_rejected, eventually};
+use crate::helpers::assert_rejected;
 
 const GROUP: &str = "certificates.k8s.io";
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/namespaces/default/podcertificaterequests";

@@ -12,6 +12,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use kontiki_wait::{eventually, pace};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -423,13 +424,10 @@ async fn http_method_determines_the_required_verb() {
             .0
     };
     let name = format!("pods/p:{port}");
-    for attempt in 0.. {
-        if proxy_as_bob(Method::GET, &name).await == 203 {
-            break;
-        }
-        assert!(attempt < 200, "bob's role binding did not take effect");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("bob's role binding takes effect", async || {
+        proxy_as_bob(Method::GET, &name).await == 203
+    })
+    .await;
     assert_eq!(
         (
             proxy_as_bob(Method::HEAD, &name).await,
@@ -515,7 +513,7 @@ async fn server_shutdown_aborts_endless_responses() {
             .unwrap();
         // Write until the peer disconnects.
         while socket.write_all(b"5\r\ntick\n\r\n").await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            pace(Duration::from_millis(20)).await;
         }
     });
     let apiserver = start_with_service(port).await;

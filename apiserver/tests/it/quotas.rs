@@ -9,10 +9,11 @@ use http::Method;
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config, rv};
-use crate::helpers::{assert_rejected, eventually};
+use crate::helpers::assert_rejected;
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";
 
@@ -118,6 +119,7 @@ async fn create_waits_until_a_new_quota_has_a_status() {
         )
         .await;
     assert_eq!(response.0, 201);
+    server.activity.wait_until_idle().await;
     let pending_create = {
         let server = server.clone();
         tokio::spawn(async move {
@@ -126,7 +128,10 @@ async fn create_waits_until_a_new_quota_has_a_status() {
                 .await
         })
     };
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    eventually("the create waits", async || {
+        server.activity.is_busy() || pending_create.is_finished()
+    })
+    .await;
     initialize_quota_status(&server).await;
     let (code, status) = pending_create.await.unwrap();
     assert_eq!(

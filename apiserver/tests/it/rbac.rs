@@ -8,10 +8,11 @@ use kontiki_base::Term;
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::{BOB_TOKEN, EtcdLikeKv, Pki, Server, config};
-use crate::helpers::{SECRETS, core_resource, eventually};
+use crate::helpers::{SECRETS, core_resource};
 
 const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";

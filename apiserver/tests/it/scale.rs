@@ -1,9 +1,9 @@
 //! The `scale` subresource of custom resources, and server-side apply of a Scale.
 
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::Server;
-use crate::helpers::eventually;
 
 pub(crate) const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";

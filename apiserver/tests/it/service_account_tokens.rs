@@ -1,8 +1,6 @@
 //! ServiceAccount tokens: TokenRequest, TokenReview, bound objects, audiences, OIDC discovery, and
 //! token Secrets.
 
-use std::time::Duration;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::Method;
@@ -152,7 +150,7 @@ async fn bound_token_is_valid_only_while_its_pod_exists() {
         .delete(&format!("{PODS}/p"), &json!({"gracePeriodSeconds": 0}))
         .await;
     assert_eq!(code, 200, "{deleted}");
-    wait_until_rejected(&server, &token).await;
+    assert_token_rejected(&server, &token).await;
     let spec = pod["spec"].clone();
     assert_eq!(
         server
@@ -176,15 +174,10 @@ async fn bound_token_is_valid_only_while_its_pod_exists() {
     );
 }
 
-/// Waits until the token is rejected. The server's cache sees a deletion after a short delay.
-async fn wait_until_rejected(server: &Server, token: &str) {
-    for _ in 0..200 {
-        if whoami(server, token).await == Err(401) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("the token is still accepted");
+/// Asserts that the token is rejected as soon as the server's caches have seen a deletion.
+async fn assert_token_rejected(server: &Server, token: &str) {
+    server.activity.wait_until_idle().await;
+    assert_eq!(whoami(server, token).await, Err(401));
 }
 
 #[tokio::test]
@@ -199,7 +192,7 @@ async fn token_is_invalid_after_its_service_account_is_deleted() {
             .0,
         200
     );
-    wait_until_rejected(&server, &token).await;
+    assert_token_rejected(&server, &token).await;
     assert_eq!(
         server
             .post(SERVICE_ACCOUNTS, &json!({"metadata": {"name": "robot"}}))
@@ -384,16 +377,7 @@ async fn token_can_be_verified_through_oidc_discovery() {
             .0,
         403
     );
-    let mut discovery = (0, Value::Null);
-    for _ in 0..200 {
-        // The role that allows ServiceAccounts to read this path takes effect once the RBAC index
-        // has seen it.
-        discovery = send_with_token(&server, &api_token, Method::GET, configuration).await;
-        if discovery.0 == 200 {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let discovery = send_with_token(&server, &api_token, Method::GET, configuration).await;
     assert_eq!(
         (
             discovery.0,
@@ -511,10 +495,11 @@ async fn token_secret_is_populated_and_deleted_with_its_service_account() {
         server.post(secrets, &secret("lasting", "robot")).await.0,
         201
     );
-    let populated = wait_for_object(&server, &format!("{secrets}/lasting"), |code, secret| {
-        code == 200 && secret["data"]["token"].is_string()
-    })
-    .await;
+    let populated = server
+        .wait_for_object(&format!("{secrets}/lasting"), |code, secret| {
+            code == 200 && secret["data"]["token"].is_string()
+        })
+        .await;
     let text = |key: &str| {
         String::from_utf8(
             STANDARD
@@ -534,34 +519,16 @@ async fn token_secret_is_populated_and_deleted_with_its_service_account() {
     );
     // A token Secret is deleted if its ServiceAccount does not exist or is deleted.
     server.post(secrets, &secret("stray", "nobody")).await;
-    wait_for_object(&server, &format!("{secrets}/stray"), |code, _| code == 404).await;
+    server
+        .wait_for_object(&format!("{secrets}/stray"), |code, _| code == 404)
+        .await;
     server
         .delete(&format!("{SERVICE_ACCOUNTS}/robot"), &Value::Null)
         .await;
-    wait_for_object(&server, &format!("{secrets}/lasting"), |code, _| {
-        code == 404
-    })
-    .await;
+    server
+        .wait_for_object(&format!("{secrets}/lasting"), |code, _| code == 404)
+        .await;
     assert_eq!(whoami(&server, &token).await, Err(401));
-}
-
-/// Polls `path` until the status code and object satisfy `condition`, and returns the object.
-async fn wait_for_object(
-    server: &Server,
-    path: &str,
-    condition: impl Fn(u16, &Value) -> bool,
-) -> Value {
-    for _ in 0..400 {
-        let (code, object) = server.get(path).await;
-        if condition(code, &object) {
-            return object;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    panic!(
-        "{path} did not reach the expected state: {:?}",
-        server.get(path).await
-    );
 }
 
 #[tokio::test]
@@ -578,5 +545,5 @@ async fn node_bound_token_is_valid_only_while_its_node_exists() {
         node["metadata"]["uid"]
     );
     assert_eq!(server.delete("/api/v1/nodes/n2", &json!({})).await.0, 200);
-    wait_until_rejected(&server, &token).await;
+    assert_token_rejected(&server, &token).await;
 }

@@ -5,11 +5,12 @@ use std::time::Duration;
 use kontiki_base::KeyRange;
 use kontiki_base::kv::{Kv as _, RangeReq};
 use kontiki_registry::strategy::storage_migration::has_condition;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::{Server, rv};
 use crate::conversion::{convert, crd, hosts_path};
-use crate::helpers::{SECRETS, assert_rejected, eventually};
+use crate::helpers::{SECRETS, assert_rejected};
 use crate::mock_server::MockServer;
 
 const MIGRATIONS: &str = "/apis/storagemigration.k8s.io/v1/storageversionmigrations";

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use http::Method;
+use kontiki_wait::eventually;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -323,18 +324,14 @@ async fn get_permission_does_not_allow_exec() {
         201
     );
     let bob = [("authorization", &*format!("Bearer {BOB_TOKEN}"))];
-    for attempt in 0.. {
-        if server
+    eventually("bob's role binding takes effect", async || {
+        server
             .send(Method::GET, &format!("{PODS}/p"), &bob, "")
             .await
             .0
             == 200
-        {
-            break;
-        }
-        assert!(attempt < 200, "bob's role binding did not take effect");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    })
+    .await;
     let (head, _) = request_upgrade(
         &server,
         BOB_TOKEN,

@@ -5,6 +5,7 @@ use kontiki_base::kv::{Kv as _, Op, PutReq, Txn};
 use kontiki_mvcc::{Command, LocalKv};
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_wait::eventually;
 use serde_json::json;
 use tonic::Code;
 
@@ -103,9 +104,10 @@ async fn survey_streams_every_object_once_and_then_its_changes() {
         "kind": "Foo",
         "metadata": { "name": "f", "ownerReferences": owner, "finalizers": ["ex.com/x"] },
     });
-    while server.post("/apis/ex.com/v1/foos", &foo).await.0 != 201 {
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+    eventually("the CRD is served", async || {
+        server.post("/apis/ex.com/v1/foos", &foo).await.0 == 201
+    })
+    .await;
     server.delete("/apis/ex.com/v1/foos/f", &json!({})).await;
     server
         .delete(&format!("{CONFIG_MAPS}/m000"), &json!({}))

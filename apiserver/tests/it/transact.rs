@@ -9,12 +9,13 @@ use kontiki_mvcc::Command;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{self};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::common::{Server, rv};
-use crate::helpers::{core_resource, eventually};
+use crate::helpers::core_resource;
 use crate::mock_server::MockServer;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";

@@ -1,10 +1,11 @@
 //! ClusterTrustBundles: validation, the `attest` permission, and the bundle of the API servers.
 
 use http::Method;
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::{Pki, Server};
-use crate::helpers::{assert_rejected, eventually};
+use crate::helpers::assert_rejected;
 
 const GROUP: &str = "certificates.k8s.io";
 const BUNDLES: &str = "/apis/certificates.k8s.io/v1/clustertrustbundles";

@@ -860,8 +860,7 @@ async fn events_share_a_lease_and_expire_with_it() {
 
 #[tokio::test]
 async fn server_shutdown_ends_watches() {
-    let Server { handle, kv, pki } = Server::start().await;
-    let server = Server { handle, kv, pki };
+    let server = Server::start().await;
     let mut watch = server
         .watch(&format!("{CONFIG_MAPS}?watch=1&resourceVersion=0"))
         .await;

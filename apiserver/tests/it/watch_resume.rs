@@ -12,11 +12,12 @@ use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{self};
+use kontiki_wait::eventually;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::common::{Pki, Server, config, rv};
-use crate::helpers::{core_resource, eventually};
+use crate::helpers::core_resource;
 
 /// A resource whose watch cache is loaded at startup.
 const WARM_RESOURCE: &str = "configmaps";

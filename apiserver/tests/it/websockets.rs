@@ -2,8 +2,8 @@
 //! port-forward tunnels, watches and logs.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
+use kontiki_wait::in_time;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
@@ -70,9 +70,7 @@ impl WebSocketClient {
             self.0.read_exact(&mut bytes).await.unwrap();
             (kind, bytes)
         };
-        tokio::time::timeout(Duration::from_secs(20), read_one)
-            .await
-            .expect("timed out waiting for a frame")
+        in_time("a frame arrives", read_one).await
     }
 
     /// Reads the next frame, which must be a close frame, and returns its status code and reason.

@@ -10,12 +10,11 @@ use kontiki_apiserver::{
 };
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::memory::Budget;
+use kontiki_wait::eventually;
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::client::{
-    Client, Endpoint, LARGE_WINDOW, Request, Response, SMALL_WINDOW, eventually, failure,
-};
+use crate::client::{Client, Endpoint, LARGE_WINDOW, Request, Response, SMALL_WINDOW, failure};
 use crate::common::{ADMIN_TOKEN, BOB_TOKEN, Pki, Server, config};
 use crate::requests::{self, Catalog};
 use crate::shapes::Shape;

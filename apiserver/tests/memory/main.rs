@@ -11,6 +11,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+#[path = "../it/activity.rs"]
+mod activity;
 mod client;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../it/common.rs"]

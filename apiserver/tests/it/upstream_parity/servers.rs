@@ -5,13 +5,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use kontiki_wait::until_ok;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::common::{ADMIN_TOKEN, Server};
 
 pub(super) const JSON: &str = "application/json";
-const START_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The body of a successful response, or the text of an error.
 pub(super) type Response<T> = Result<T, String>;
@@ -118,19 +118,17 @@ impl KubeApiserver {
         let etcd = spawn(&binary.with_file_name("etcd"), &etcd_flags);
         let mut apiserver = spawn(binary, &flags);
         let client = Client::new(kontiki, api.port());
-        let deadline = tokio::time::Instant::now() + START_TIMEOUT;
-        while client
-            .get("/api/v1/namespaces/default/services/kubernetes")
-            .await
-            .is_err()
-        {
+        until_ok("kube-apiserver starts", async || {
             assert!(
-                apiserver.try_wait().unwrap().is_none() && tokio::time::Instant::now() < deadline,
-                "kube-apiserver did not start:\n{}",
+                apiserver.try_wait().unwrap().is_none(),
+                "kube-apiserver has exited:\n{}",
                 std::fs::read_to_string(&log).unwrap()
             );
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+            client
+                .get("/api/v1/namespaces/default/services/kubernetes")
+                .await
+        })
+        .await;
         Self {
             client,
             _processes: [apiserver, etcd],
