@@ -11,6 +11,7 @@ use kontiki_base::kv::{
     DeleteReq, Event, EventKind, Kv as _, KvError, PutReq, RangeReq, Txn, WatchMsg, WatchReq,
 };
 use kontiki_base::{LeaseId, WatchId};
+use kontiki_wait::{TIMEOUT, in_time};
 
 use super::hub::{HubLimits, StoreRevisions};
 use super::ring::RingLimits;
@@ -49,9 +50,8 @@ async fn put(member: &TestMember, key: &str, value: &str) -> Revision {
 async fn drain(session: &mut WatchSession, id: WatchId, until: Revision) -> Vec<Event> {
     let mut received: Vec<Event> = Vec::new();
     while received.last().is_none_or(|e| e.kv.mod_revision < until) {
-        let output = tokio::time::timeout(Duration::from_secs(10), session.next())
+        let output = in_time("waiting for a watch message", session.next())
             .await
-            .expect("timed out waiting for a watch message")
             .unwrap()
             .unwrap();
         if let WatchOutput::Events {
@@ -438,7 +438,7 @@ async fn progress_never_overtakes_events() {
     let mut notifications = 0;
     loop {
         session.request_progress();
-        match tokio::time::timeout(Duration::from_millis(300), session.next()).await {
+        match tokio::time::timeout(TIMEOUT, session.next()).await {
             Ok(output) => match output.unwrap().unwrap() {
                 WatchOutput::Events { events, .. } => assert!(
                     events.iter().all(|e| e.kv.mod_revision > promised),
@@ -535,9 +535,7 @@ async fn in_process_kv_reads_writes_and_watches() {
     assert!(status.is_leader && status.has_leader && status.revision == Revision::new(3));
     let changed = kv.status_changed(status);
     member.consensus.update_status(|s| s.term = s.term.next());
-    tokio::time::timeout(Duration::from_secs(1), changed)
-        .await
-        .expect("a new term must count as a status change");
+    in_time("a new term must count as a status change", changed).await;
     kv.compact(Revision::new(3)).await.unwrap();
     let mut old = kv
         .watch(WatchReq {

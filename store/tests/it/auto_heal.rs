@@ -16,6 +16,8 @@ use kontiki_store::config::StoreConfig;
 use kontiki_store::election_report::merge_observations;
 use kontiki_store::raft::RaftStatus;
 use kontiki_store::server::StoreHandle;
+use kontiki_wait::TIMEOUT;
+use kontiki_wait::let_time_pass;
 use pb::cluster_client::ClusterClient;
 
 use super::cluster::{connect, wait_for_leader};
@@ -83,11 +85,7 @@ async fn wait_for_status(
     mut condition: impl FnMut(&RaftStatus) -> bool,
 ) {
     let mut status = store.status();
-    let result = tokio::time::timeout(
-        Duration::from_secs(60),
-        status.wait_for(|raft| condition(raft)),
-    )
-    .await;
+    let result = tokio::time::timeout(TIMEOUT, status.wait_for(|raft| condition(raft))).await;
     assert!(
         result.is_ok(),
         "{description}: {:#?}",
@@ -155,7 +153,7 @@ async fn learner_replaces_lost_voter_once_and_only_with_quorum() {
     for n in [lost, returning] {
         initial_members[n].take().unwrap().shutdown().await;
     }
-    tokio::time::sleep(AUTO_HEAL_TIMEOUT * 2).await;
+    let_time_pass(AUTO_HEAL_TIMEOUT * 2).await;
     let surviving_store = initial_members[survivor].as_ref().unwrap();
     assert_eq!(
         voter_names(&surviving_store.status().borrow()),
@@ -178,7 +176,7 @@ async fn learner_replaces_lost_voter_once_and_only_with_quorum() {
     })
     .await;
     put(surviving_store, "k").await;
-    tokio::time::sleep(AUTO_HEAL_TIMEOUT * 2).await;
+    let_time_pass(AUTO_HEAL_TIMEOUT * 2).await;
     assert_eq!(
         voter_names(&surviving_store.status().borrow()),
         healed_voters,

@@ -19,6 +19,7 @@ use kontiki_store::snapshot::entries;
 use kontiki_store::snapshot::file::SnapshotFile;
 use kontiki_store::snapshot::location::SnapshotLocation;
 use kontiki_store::snapshot::scheduled::{BackupOptions, BackupStatus, Backups, FailureKind};
+use kontiki_wait::{pace, until_ok};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
@@ -107,10 +108,11 @@ impl Server {
     /// Waits for a status, and returns how many seconds that took.
     async fn wait_for(&self, condition: impl Fn(&BackupStatus) -> bool) -> i64 {
         let start = now();
-        while !condition(&self.backups.status()) {
-            assert!(now() < start + 60, "{:?}", self.backups.status());
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        until_ok("the backups reach a status", async || {
+            let status = self.backups.status();
+            condition(&status).then_some(()).ok_or(status)
+        })
+        .await;
         now() - start
     }
 
@@ -136,7 +138,7 @@ impl Server {
                 self.put().await.get() < revision.get() + 1_000,
                 "{status:?}"
             );
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            pace(Duration::from_millis(50)).await;
         }
     }
 

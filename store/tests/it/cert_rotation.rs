@@ -13,8 +13,10 @@ use kontiki_proto::client::{ClientTls, EtcdKv};
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::config::{PeerTls, Pem, StoreConfig, TlsOptions};
 use kontiki_store::server::{Store, StoreHandle};
+use kontiki_wait::in_time;
 
 use super::cluster::start_cluster_with;
+use super::member::start_with_lock_retry;
 use super::tls::TestCa;
 
 /// Certificate, key and CA files. They are replaced by renaming, as certificate tools do.
@@ -179,9 +181,7 @@ async fn put_with_retry(stores: &[StoreHandle]) {
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), retry_put)
-        .await
-        .expect("a quorum should accept the write");
+    in_time("a quorum should accept the write", retry_put).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -217,30 +217,20 @@ async fn peers_rotate_to_a_new_ca() {
         )
     };
     stopped.shutdown().await;
-    // All members share this process, so streams from the peers may keep the files locked a little
-    // longer than a separate process would.
-    let starting = async {
-        loop {
-            let mut config =
-                StoreConfig::single_node("m2", dir.path().join("m2"), Arc::new(SystemEnv::new()));
-            (config.listen_peer, config.initial_cluster, config.peer_tls) =
-                (peer, cluster.clone(), Some(files.peer_tls()));
-            match Store::start(config).await {
-                Ok(store) => return store,
-                Err(error) => assert!(error.to_string().contains("LOCK"), "{error}"),
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    let restarted = tokio::time::timeout(Duration::from_secs(60), starting)
-        .await
-        .expect("the data directory lock should be released");
+    let restarted = start_with_lock_retry(|| {
+        let mut config =
+            StoreConfig::single_node("m2", dir.path().join("m2"), Arc::new(SystemEnv::new()));
+        (config.listen_peer, config.initial_cluster, config.peer_tls) =
+            (peer, cluster.clone(), Some(files.peer_tls()));
+        config
+    })
+    .await
+    .unwrap();
     put_with_retry(&stores).await;
     let mut status = restarted.status();
     let has_leader = status.wait_for(|raft| raft.leader.is_some());
-    tokio::time::timeout(Duration::from_secs(60), has_leader)
+    in_time("the restarted member should learn the leader", has_leader)
         .await
-        .expect("the restarted member should learn the leader")
         .unwrap();
     assert_eq!(count_keys(&*restarted.kv()).await.unwrap(), 1);
     stores.push(restarted);
@@ -279,14 +269,14 @@ async fn etcdctl_connects_with_client_certificate() {
         .await
         .unwrap();
     let endpoint = format!("https://{}", store.client_addr().unwrap());
-    let ctl = move |cert_name: &str, args: &[&str]| {
+    let ctl = move |cert_name: &str, timeout: Duration, args: &[&str]| {
         let file = |name: &str| files.path(name).into_os_string();
         let mut command = Command::new(ETCDCTL);
         command.env("ETCDCTL_API", "3").args([
             "--endpoints",
             &endpoint,
-            "--command-timeout=2s",
-            "--dial-timeout=2s",
+            &format!("--command-timeout={timeout:?}"),
+            &format!("--dial-timeout={timeout:?}"),
         ]);
         command
             .arg("--cacert")
@@ -298,20 +288,22 @@ async fn etcdctl_connects_with_client_certificate() {
         command.args(args).output().unwrap()
     };
     tokio::task::spawn_blocking(move || {
-        let put = ctl("client", &["put", "k", "v"]);
+        let put = ctl("client", SUCCESS_TIMEOUT, &["put", "k", "v"]);
         assert_eq!(
             String::from_utf8_lossy(&put.stdout),
             "OK\n",
             "{}",
             String::from_utf8_lossy(&put.stderr)
         );
-        let health = ctl("client", &["endpoint", "health"]);
+        let health = ctl("client", SUCCESS_TIMEOUT, &["endpoint", "health"]);
         assert!(
             String::from_utf8_lossy(&[health.stdout, health.stderr].concat())
                 .contains("is healthy")
         );
         assert!(
-            !ctl("stranger", &["get", "k"]).status.success(),
+            !ctl("stranger", FAILURE_TIMEOUT, &["get", "k"])
+                .status
+                .success(),
             "a certificate from another CA must be rejected"
         );
     })

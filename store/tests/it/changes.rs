@@ -26,6 +26,7 @@ use kontiki_store::snapshot::location::SnapshotLocation;
 use kontiki_store::snapshot::name::snapshot_name;
 use kontiki_store::snapshot::restore::{RestorePlan, restore};
 use kontiki_store::snapshot::{SnapshotError, entries};
+use kontiki_wait::{eventually, pace, until_ok};
 
 use super::cluster::{start_cluster, wait_for_leader};
 use super::member::{endpoint, start_member};
@@ -133,7 +134,7 @@ impl Server {
             }
             assert!(now() < start + 60, "nothing is shipped: {status:?}");
             self.write(writes).await;
-            tokio::time::sleep(Duration::from_millis(30)).await;
+            pace(Duration::from_millis(30)).await;
         }
     }
 }
@@ -232,9 +233,10 @@ async fn every_second_is_restored_from_a_shared_bucket_across_a_change_of_leader
     servers[0].save_snapshot(&mut writes).await;
     shipped.push(servers[0].write_until_shipped(&mut writes).await);
     leader.stop_shipping().await.shutdown().await;
-    while servers[1].store.kv().grant(60).await.is_err() {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    until_ok("a new leader commits", async || {
+        servers[1].store.kv().grant(60).await
+    })
+    .await;
     for server in &servers {
         shipped.push(server.write_until_shipped(&mut writes).await);
     }
@@ -386,11 +388,10 @@ async fn member_without_a_quorum_reports_that_it_cannot_ship() {
     for store in stores {
         store.shutdown().await;
     }
-    let start = now();
-    while server.shipper.status().error.is_none() {
-        assert!(now() < start + 60, "the failure is not reported");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually("the failure is reported", async || {
+        server.shipper.status().error.is_some()
+    })
+    .await;
     server.stop_shipping().await.shutdown().await;
 }
 

@@ -13,6 +13,8 @@ use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb as pb;
 use kontiki_store::config::StoreConfig;
 use kontiki_store::server::{Store, StoreHandle};
+use kontiki_wait::in_time;
+use kontiki_wait::until_ok;
 use pb::cluster_client::ClusterClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -46,6 +48,8 @@ pub(crate) async fn start_cluster_with(
             StoreConfig::single_node(&name, dir.join(&name), Arc::new(SystemEnv::new()));
         config.listen_peer = *addr;
         config.initial_cluster = cluster.clone();
+        // The tests expect no election but those that they cause, also if the process stalls.
+        config.timings.election = (Duration::from_millis(2_000), Duration::from_millis(2_600));
         configure(&mut config);
         stores.push(Store::start(config).await.unwrap());
     }
@@ -54,21 +58,17 @@ pub(crate) async fn start_cluster_with(
 
 /// Waits until all members agree on a leader, and returns its index in `stores`.
 pub(crate) async fn wait_for_leader(stores: &[StoreHandle]) -> usize {
-    let agreed = async {
-        loop {
-            let leaders: Vec<_> = stores.iter().map(|s| s.status().borrow().leader).collect();
-            if let Some(leader) = leaders[0]
-                && leaders.iter().all(|l| *l == Some(leader))
-                && let Some(index) = stores.iter().position(|s| s.status().borrow().id == leader)
-            {
-                return index;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+    until_ok("all members agree on a leader", async || {
+        let leaders: Vec<_> = stores.iter().map(|s| s.status().borrow().leader).collect();
+        if let Some(leader) = leaders[0]
+            && leaders.iter().all(|l| *l == Some(leader))
+            && let Some(index) = stores.iter().position(|s| s.status().borrow().id == leader)
+        {
+            return Ok(index);
         }
-    };
-    tokio::time::timeout(Duration::from_secs(20), agreed)
-        .await
-        .expect("all members should agree on a leader")
+        Err(leaders)
+    })
+    .await
 }
 
 pub(crate) async fn connect(store: &StoreHandle) -> Channel {
@@ -233,14 +233,11 @@ async fn any_member_serves_requests_and_cluster_survives_leader_loss() {
             }
         }
     };
-    let last_revision = tokio::time::timeout(Duration::from_secs(20), retry_put)
-        .await
-        .expect("two of three members should accept writes");
+    let last_revision = in_time("two of three members should accept writes", retry_put).await;
     let mut revisions = Vec::new();
     while revisions.last() != Some(&last_revision) {
-        match tokio::time::timeout(Duration::from_secs(10), watch.next())
+        match in_time("watch events should arrive", watch.next())
             .await
-            .expect("watch events should arrive")
             .unwrap()
             .unwrap()
         {
@@ -286,9 +283,8 @@ async fn removed_member_stops_and_promoted_learner_replaces_it() {
     assert!(remaining.members.len() == 2 && remaining.members.iter().all(|m| m.id != id));
     let mut status = removed.status();
     let stopped = status.wait_for(|raft| raft.fatal.is_some());
-    let reason = tokio::time::timeout(Duration::from_secs(60), stopped)
+    let reason = in_time("the removed member should stop", stopped)
         .await
-        .expect("the removed member should stop")
         .unwrap()
         .fatal
         .clone();
@@ -336,31 +332,12 @@ async fn removed_member_stops_and_promoted_learner_replaces_it() {
         })
         .collect();
     let store = Store::start(config).await.unwrap();
-    let promoted = async {
-        // Promote through a follower: any member accepts the request.
-        let other = stores
-            .iter()
-            .find(|s| s.status().borrow().leader != Some(s.status().borrow().id))
-            .unwrap();
-        let mut cluster = ClusterClient::new(connect(other).await);
-        loop {
-            match cluster
-                .member_promote(pb::MemberPromoteRequest { id: new_id })
-                .await
-            {
-                Ok(promoted) => return promoted.into_inner(),
-                Err(status) => assert!(
-                    status.message().contains("in sync with leader"),
-                    "{status:?}"
-                ),
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    let members = tokio::time::timeout(Duration::from_secs(60), promoted)
-        .await
-        .expect("the learner should catch up")
-        .members;
+    // Promote through a follower: any member accepts the request.
+    let other = stores
+        .iter()
+        .find(|s| s.status().borrow().leader != Some(s.status().borrow().id))
+        .unwrap();
+    let members = promote(&mut ClusterClient::new(connect(other).await), new_id).await;
     assert!(members.len() == 3 && members.iter().all(|m| !m.is_learner));
     stores.push(store);
     wait_for_leader(&stores).await;
@@ -375,25 +352,33 @@ async fn removed_member_stops_and_promoted_learner_replaces_it() {
     }
 }
 
+/// Promotes a learner once it has caught up, and returns the member list.
+async fn promote(cluster: &mut ClusterClient<Channel>, id: u64) -> Vec<pb::Member> {
+    let promoted = until_ok("the learner catches up", async || {
+        let result = cluster
+            .member_promote(pb::MemberPromoteRequest { id })
+            .await;
+        result.inspect_err(|e| assert!(e.message().contains("in sync with leader"), "{e:?}"))
+    });
+    promoted.await.into_inner().members
+}
+
 /// Waits until every member has published its client URLs, and returns the member list.
 async fn wait_for_client_urls(cluster: &mut ClusterClient<Channel>) -> Vec<pb::Member> {
-    let published = async {
-        loop {
-            let members = cluster
-                .member_list(pb::MemberListRequest { linearizable: true })
-                .await
-                .unwrap()
-                .into_inner()
-                .members;
-            if members.iter().all(|member| !member.client_ur_ls.is_empty()) {
-                return members;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+    until_ok("all members publish their client URLs", async || {
+        let members = cluster
+            .member_list(pb::MemberListRequest { linearizable: true })
+            .await
+            .unwrap()
+            .into_inner()
+            .members;
+        if members.iter().all(|member| !member.client_ur_ls.is_empty()) {
+            Ok(members)
+        } else {
+            Err(members)
         }
-    };
-    tokio::time::timeout(Duration::from_secs(60), published)
-        .await
-        .expect("all members should publish their client URLs")
+    })
+    .await
 }
 
 /// A machine that lost its disk must rejoin with a new member ID, so that it cannot vote again in a
@@ -486,21 +471,7 @@ async fn wiped_member_rejoins_at_same_address_with_new_id() {
         new_id,
         "the member gets its ID from its peers"
     );
-    let promoted = async {
-        while let Err(status) = cluster
-            .member_promote(pb::MemberPromoteRequest { id: new_id })
-            .await
-        {
-            assert!(
-                status.message().contains("in sync with leader"),
-                "{status:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), promoted)
-        .await
-        .expect("the learner should catch up");
+    promote(&mut cluster, new_id).await;
     // From now on the member has its ID on disk, whichever flags it is started with.
     store.shutdown().await;
     let store = start_with_lock_retry(|| config(false)).await.unwrap();

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use kontiki_proto::etcd::{etcdserverpb as pb, mvccpb};
+use kontiki_wait::TIMEOUT;
 use pb::compare::{CompareTarget, TargetUnion};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -368,8 +369,7 @@ impl Client {
             .and_then(|e| e.kv.as_ref())
             .is_none_or(|kv| kv.mod_revision < until)
         {
-            let next =
-                tokio::time::timeout(std::time::Duration::from_secs(10), stream.message()).await;
+            let next = tokio::time::timeout(TIMEOUT, stream.message()).await;
             let message = next
                 .expect("watch events should arrive in time")
                 .unwrap()

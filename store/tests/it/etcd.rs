@@ -2,9 +2,9 @@
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use kontiki_proto::etcd::etcdserverpb as pb;
+use kontiki_wait::until_ok;
 use pb::cluster_client::ClusterClient;
 
 use super::ports::free_ports;
@@ -90,16 +90,8 @@ impl Etcd {
             _dir: temp_dir,
             endpoint,
         };
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-        while tonic::transport::Endpoint::try_from(client_url.clone())
-            .unwrap()
-            .connect()
-            .await
-            .is_err()
-        {
-            assert!(tokio::time::Instant::now() < deadline, "etcd did not start");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let client = tonic::transport::Endpoint::try_from(client_url).unwrap();
+        until_ok("etcd starts", async || client.connect().await).await;
         if let Err(error) = etcd.verify_identity(peer_url, data_dir).await {
             panic!("the server on this port is not the etcd that the test started: {error}");
         }

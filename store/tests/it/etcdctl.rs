@@ -3,6 +3,8 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::{Child, Command, Output, Stdio};
 
+use kontiki_wait::blocking::eventually;
+
 use super::cluster::{start_cluster, wait_for_leader};
 use super::etcd::Etcd;
 use super::member::{endpoint, start_member};
@@ -289,10 +291,7 @@ fn assert_hashes_converge(ctl: &Etcdctl) {
         assert_eq!(hashes.lines().count(), 3, "{hashes}");
         distinct.len() == 1
     };
-    assert!(
-        (0..200).any(|_| hashes_match()),
-        "the members' hashes never converged"
-    );
+    eventually("the members' hashes converge", hashes_match);
 }
 
 /// Runs the scenario through a follower, first with all three members up and then with one down.

@@ -13,6 +13,8 @@ use kontiki_store::config::StoreConfig;
 use kontiki_store::engine::rocks::{RocksEngine, RocksOptions};
 use kontiki_store::engine::{AppliedMark, Engine};
 use kontiki_store::server::{Store, StoreHandle};
+use kontiki_wait::eventually;
+use kontiki_wait::in_time;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
@@ -139,19 +141,17 @@ fn engine_waits_for_free_space_without_losing_commits() {
             }
         })
     };
-    std::thread::sleep(Duration::from_secs(4));
-    assert!(
-        !writer.is_finished(),
-        "16 MB were written although only 3 MB were free"
-    );
+    kontiki_wait::blocking::eventually("commits wait, and a flush fails", || {
+        assert!(
+            !writer.is_finished(),
+            "16 MB were written although only 3 MB were free"
+        );
+        let flush = || engine.flush().map_err(|e| std::io::Error::from(e).kind());
+        engine.is_waiting_for_space() && flush() == Err(std::io::ErrorKind::StorageFull)
+    });
     assert!(
         engine.applied().pos.index.get() < commits,
         "reading the applied index must not block behind the stalled commit"
-    );
-    assert!(
-        engine.flush().is_err_and(
-            |error| std::io::Error::from(error).kind() == std::io::ErrorKind::StorageFull
-        )
     );
     disk.remove_ballast();
     writer.join().unwrap();
@@ -178,9 +178,8 @@ async fn start_with(dir: &Path, configure: impl FnOnce(&mut StoreConfig)) -> Sto
     let store = Store::start(config).await.unwrap();
     let mut status = store.status();
     let elected = status.wait_for(|raft| raft.leader.is_some());
-    tokio::time::timeout(Duration::from_secs(20), elected)
+    in_time("a leader should be elected in time", elected)
         .await
-        .expect("a leader should be elected in time")
         .unwrap();
     store
 }
@@ -204,14 +203,10 @@ async fn put(kv: &dyn Kv, key: &str, value_len: usize) -> Result<(), KvError> {
 
 /// Retries a put until its result equals `expected`.
 async fn wait_for_put_result(kv: &dyn Kv, expected: &Result<(), KvError>) {
-    let poll = async {
-        while put(kv, "probe", 1).await != *expected {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), poll)
-        .await
-        .unwrap_or_else(|_| panic!("the put never returned {expected:?}"));
+    eventually(&format!("a put returns {expected:?}"), async || {
+        put(kv, "probe", 1).await == *expected
+    })
+    .await;
 }
 
 #[test]
@@ -232,8 +227,7 @@ async fn fill_disk_and_recover(disk: &Tmpfs) {
     for n in 0..20 {
         put(&*kv, &format!("k{n}"), 1_000).await.unwrap();
     }
-    // WAL segments are preallocated. Let that finish before filling the disk.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+
     disk.fill(8 << 20);
     wait_for_put_result(&*kv, &Err(KvError::NoSpace)).await;
     let service = store.service();

@@ -2,7 +2,6 @@
 //! member, and over gRPC to etcd.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
@@ -12,6 +11,8 @@ use kontiki_base::kv::{
 };
 use kontiki_proto::client::EtcdKv;
 use kontiki_proto::env::SystemEnv;
+use kontiki_wait::TIMEOUT;
+use kontiki_wait::in_time;
 
 use super::etcd::Etcd;
 use super::member::{endpoint, start_member};
@@ -44,9 +45,8 @@ async fn write_if(kv: &dyn Kv, key: &str, revision: Revision, op: Op) -> TxnRes 
 }
 
 async fn next_message(watch: &mut Box<dyn WatchStream>) -> Result<WatchMsg, KvError> {
-    tokio::time::timeout(Duration::from_secs(10), watch.next())
+    in_time("a watch message should arrive in time", watch.next())
         .await
-        .expect("a watch message should arrive in time")
         .expect("the watch should stay open")
 }
 
@@ -213,7 +213,7 @@ fn grpc_client(endpoint: &str) -> EtcdKv {
         &[format!("http://{endpoint}")],
         None,
         Arc::new(SystemEnv::new()),
-        Duration::from_secs(7),
+        TIMEOUT,
     )
     .unwrap()
 }

@@ -1,13 +1,12 @@
 //! Tests the election history: members report why the leader changed, over gRPC and after a member
 //! has stopped.
 
-use std::time::Duration;
-
 use kontiki_proto::etcd::etcdserverpb::MoveLeaderRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::store as pb;
 use kontiki_store::election_report::{Election, ElectionCause, merge_observations};
 use kontiki_store::server::StoreHandle;
+use kontiki_wait::until_ok;
 use pb::leadership_client::LeadershipClient;
 
 use crate::cluster::{connect, start_cluster, wait_for_leader};
@@ -27,22 +26,13 @@ async fn fetch_elections(store: &StoreHandle) -> (Vec<Election>, usize) {
 
 /// Waits until an election after `term` is reported with a known cause.
 async fn wait_for_election(store: &StoreHandle, term: u64) -> Election {
-    let poll = async {
-        loop {
-            let (elections, _) = fetch_elections(store).await;
-            if let Some(last) = elections
-                .into_iter()
-                .next_back()
-                .filter(|last| last.term > term && last.cause != ElectionCause::Unknown)
-            {
-                return last;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), poll)
-        .await
-        .expect("an election with a known cause should be reported")
+    until_ok("an election with a known cause is reported", async || {
+        let (mut elections, _) = fetch_elections(store).await;
+        elections
+            .pop_if(|last| last.term > term && last.cause != ElectionCause::Unknown)
+            .ok_or(elections)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,6 @@
 //! Tests a member's backend quota, compaction and space reclamation.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
@@ -9,6 +8,8 @@ use kontiki_base::kv::{DeleteReq, Kv, KvError, Op, PutReq, RangeReq, Txn};
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::config::StoreConfig;
 use kontiki_store::server::{Store, StoreHandle};
+use kontiki_wait::in_time;
+use kontiki_wait::{eventually, until_ok};
 
 use crate::member;
 
@@ -21,9 +22,8 @@ async fn start_with(
     let store = Store::start(config).await.unwrap();
     let mut status = store.status();
     let elected = status.wait_for(|raft| raft.leader.is_some());
-    tokio::time::timeout(Duration::from_secs(20), elected)
+    in_time("a leader should be elected in time", elected)
         .await
-        .expect("a leader should be elected in time")
         .unwrap();
     store
 }
@@ -103,16 +103,12 @@ async fn exceeded_quota_raises_alarm_until_disarmed() {
     };
     let revision = write(&*kv, Op::Delete(delete)).await.unwrap();
     service.compact(revision, true).await.unwrap();
-    service.views.reclaim();
-    let shrinks = async {
-        while service.views.size() > 12 << 20 {
-            service.views.reclaim();
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), shrinks)
-        .await
-        .unwrap_or_else(|_| panic!("{} bytes are left", service.views.size()));
+    until_ok("the database shrinks", async || {
+        service.views.reclaim();
+        let bytes = service.views.size();
+        (bytes <= 12 << 20).then_some(()).ok_or(bytes)
+    })
+    .await;
     assert_eq!(write(&*kv, put("k", vec![])).await, Err(KvError::NoSpace));
     service.update_alarm(false, alarms[0]).await.unwrap();
     write(&*kv, put("k", vec![])).await.unwrap();
@@ -144,15 +140,11 @@ async fn defragment_after_physical_compaction_removes_old_history() {
             )
             .count()
     };
-    let reclaimed = async {
-        while count_versions() > 1 {
-            views.reclaim();
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), reclaimed)
-        .await
-        .unwrap_or_else(|_| panic!("{} versions are left", count_versions()));
+    eventually("the old versions are removed", async || {
+        views.reclaim();
+        count_versions() <= 1
+    })
+    .await;
     drop(kv);
     store.shutdown().await;
 }
@@ -171,21 +163,14 @@ async fn auto_compaction_removes_history_after_retention() {
         ..RangeReq::new(KeyRange::single("k"))
     };
     assert_eq!(kv.range(range_at(first_revision)).await.unwrap().count, 1);
-    let compacted = async {
-        loop {
-            write(&*kv, put("k", vec![2])).await.unwrap();
-            if matches!(
-                kv.range(range_at(first_revision)).await,
-                Err(KvError::Compacted { .. })
-            ) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), compacted)
-        .await
-        .expect("the old revision should be compacted");
+    eventually("the old revision is compacted", async || {
+        write(&*kv, put("k", vec![2])).await.unwrap();
+        matches!(
+            kv.range(range_at(first_revision)).await,
+            Err(KvError::Compacted { .. })
+        )
+    })
+    .await;
     drop(kv);
     store.shutdown().await;
 }

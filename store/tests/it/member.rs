@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
@@ -10,6 +9,8 @@ use kontiki_base::kv::{Op, PutReq, RangeReq, Txn, WatchMsg, WatchReq};
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::config::StoreConfig;
 use kontiki_store::server::{Store, StoreHandle};
+use kontiki_wait::in_time;
+use kontiki_wait::until_ok;
 
 /// Starts a single-member cluster and waits until it has a leader.
 pub(crate) async fn start_member(dir: &Path) -> StoreHandle {
@@ -22,9 +23,8 @@ pub(crate) async fn start_member(dir: &Path) -> StoreHandle {
     .unwrap();
     let mut status = store.status();
     let elected = status.wait_for(|raft| raft.leader.is_some());
-    tokio::time::timeout(Duration::from_secs(10), elected)
+    in_time("a leader should be elected in time", elected)
         .await
-        .expect("a leader should be elected in time")
         .unwrap();
     store
 }
@@ -34,19 +34,14 @@ pub(crate) async fn start_member(dir: &Path) -> StoreHandle {
 pub(crate) async fn start_with_lock_retry(
     config: impl Fn() -> StoreConfig,
 ) -> Result<StoreHandle, String> {
-    let starting = async {
-        loop {
-            match Store::start(config()).await {
-                Err(error) if error.to_string().contains("LOCK") => {
-                    tokio::time::sleep(Duration::from_millis(20)).await
-                }
-                other => return other.map_err(|error| error.to_string()),
-            }
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), starting)
-        .await
-        .expect("the data directory lock should be released")
+    until_ok(
+        "the data directory's lock is released",
+        async || match Store::start(config()).await {
+            Err(error) if error.to_string().contains("LOCK") => Err(error),
+            other => Ok(other.map_err(|error| error.to_string())),
+        },
+    )
+    .await
 }
 
 /// Returns the member's client address as `host:port`.

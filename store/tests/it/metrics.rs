@@ -3,12 +3,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kontiki_base::kv::{Op, PutReq, Txn};
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::config::{ListenUrl, StoreConfig};
 use kontiki_store::server::Store;
+use kontiki_wait::eventually;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::cluster::{start_cluster, wait_for_leader};
@@ -200,20 +200,16 @@ async fn metrics_used_by_etcd_alert_rules_are_exported() {
     let label = format!("To=\"{:x}\"", stopped.status().borrow().id.get());
     stopped.shutdown().await;
     let index = wait_for_leader(&stores).await;
-    let counted = async {
-        let addr = stores[index].client_addr().unwrap();
-        while sum_samples(
+
+    let addr = stores[index].client_addr().unwrap();
+    eventually("send failures are counted", async || {
+        sum_samples(
             &http_get(addr, "/metrics").await.1,
             "etcd_network_peer_sent_failures_total",
             &label,
-        ) < 1.0
-        {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), counted)
-        .await
-        .expect("send failures should be counted");
+        ) >= 1.0
+    })
+    .await;
     for store in stores {
         store.shutdown().await;
     }
@@ -266,21 +262,17 @@ async fn metrics_listener_serves_only_metrics_and_health() {
         ..Default::default()
     };
     kv.put(put).await.unwrap();
-    let counted = async {
-        // The call is counted after its last frame is sent, so the client may see the response
-        // first.
-        while sum_samples(
+
+    // The call is counted after its last frame is sent, so the client may see the response
+    // first.
+    eventually("the call's duration is recorded", async || {
+        sum_samples(
             &http_get(metrics, "/metrics").await.1,
             "grpc_server_handling_seconds_count",
             "grpc_method=\"Put\"",
-        ) < 1.0
-        {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), counted)
-        .await
-        .expect("the call's duration should be recorded");
+        ) >= 1.0
+    })
+    .await;
     let (_, text) = http_get(metrics, "/metrics").await;
     let labels = "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"";
     for (name, labels) in [

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
@@ -18,6 +17,7 @@ use kontiki_store::snapshot::fetch::{RemoteStore, SavedSnapshot, save};
 use kontiki_store::snapshot::file::{SnapshotFile, status};
 use kontiki_store::snapshot::location::SnapshotLocation;
 use kontiki_store::snapshot::location::s3::S3Options;
+use kontiki_wait::until;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -268,11 +268,9 @@ async fn aborted_upload_leaves_bucket_unchanged() {
         endpoints: vec![format!("http://{}", endpoint(&store))],
         ..RemoteStore::default()
     };
-    let stop = async {
-        while !server.files().iter().any(|file| file.ends_with("part-1")) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
+    let stop = until("the first part is uploaded", || {
+        server.files().iter().any(|file| file.ends_with("part-1"))
+    });
     let result = save(&remote, &object, &SystemEnv::new(), &|_| (), pin!(stop)).await;
     server.stall_second_part.send_replace(false);
     assert!(matches!(result, Err(SnapshotError::Stopped)), "{result:?}");

@@ -25,6 +25,7 @@ use kontiki_store::snapshot::restore::{
     DEFAULT_BUMP_REVISION, RestorePlan, RestoreSummary, restore,
 };
 use kontiki_store::snapshot::{Progress, SnapshotError};
+use kontiki_wait::TIMEOUT;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 
@@ -50,13 +51,7 @@ fn etcdctl(args: &[&str]) -> String {
 /// Returns a gRPC client for the store at `endpoint`.
 fn client(endpoint: &str) -> EtcdKv {
     let env = Arc::new(SystemEnv::new());
-    EtcdKv::new(
-        &[format!("http://{endpoint}")],
-        None,
-        env,
-        std::time::Duration::from_secs(10),
-    )
-    .unwrap()
+    EtcdKv::new(&[format!("http://{endpoint}")], None, env, TIMEOUT).unwrap()
 }
 
 async fn put(kv: &dyn Kv, puts: &[(Bytes, Bytes)]) -> Revision {

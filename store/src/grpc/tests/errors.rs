@@ -7,6 +7,7 @@ use kontiki_base::KvError;
 use kontiki_mvcc::{Alarm, AlarmKind, Command};
 use kontiki_proto::convert::error::{EtcdError, message_too_large};
 use kontiki_proto::etcd::{authpb, v3electionpb, v3lockpb};
+use kontiki_wait::eventually;
 use pb::auth_client::AuthClient;
 use pb::request_op::Request as Step;
 use v3electionpb::election_client::ElectionClient;
@@ -715,9 +716,10 @@ async fn produce_lock_and_election_errors(produced: &mut ProducedErrors) {
             })
             .await
     });
-    while server.get("l/", "l0").await.count < 2 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually("the second client waits", async || {
+        server.get("l/", "l0").await.count == 2
+    })
+    .await;
     server
         .lease()
         .lease_revoke(pb::LeaseRevokeRequest { id: lease })

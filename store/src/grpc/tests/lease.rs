@@ -1,5 +1,6 @@
 //! Tests of the Lease service: grants, TTLs, keep-alives and expiry.
 
+use kontiki_wait::{eventually, let_time_pass};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -147,22 +148,17 @@ async fn keep_alive_responds_to_each_request() {
 #[tokio::test]
 async fn lease_expiry_deletes_attached_keys() {
     let server = &start_server().await;
-    let id = grant(server, 0, 1).await.id;
+    let granted_at = tokio::time::Instant::now();
+    let id = grant(server, 0, 2).await.id;
     put_with_lease(server, "k", id).await;
-    tokio::time::sleep(Duration::from_millis(600)).await;
-    assert_eq!(
-        server.get("k", "").await.count,
-        1,
+    eventually("the lease expires", async || {
+        server.get("k", "").await.count == 0
+    })
+    .await;
+    assert!(
+        granted_at.elapsed() >= Duration::from_secs(2),
         "the lease must not expire early"
     );
-    let key_deleted = async {
-        while server.get("k", "").await.count == 1 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(3), key_deleted)
-        .await
-        .expect("the lease did not expire");
     assert_eq!(server.get("k", "").await.header.unwrap().revision, 3);
     assert_eq!(time_to_live(server, id).await.ttl, -1);
 }
@@ -186,23 +182,17 @@ async fn time_to_live_fails_without_a_leader() {
 async fn leader_change_restarts_lease_ttl() {
     let server = &start_server().await;
     let id = grant(server, 0, 2).await.id;
-    tokio::time::sleep(Duration::from_millis(1500)).await;
     server
         .member
         .consensus
         .update_status(|s| s.role = crate::raft::Role::Follower);
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    let_time_pass(Duration::from_secs(2)).await;
     server.member.consensus.update_status(|s| {
         s.role = crate::raft::Role::Leader;
         s.term = s.term.next();
     });
     assert!(
         time_to_live(server, id).await.ttl >= 1,
-        "a leader change must not shorten the lease"
-    );
-    tokio::time::sleep(Duration::from_millis(800)).await;
-    assert!(
-        time_to_live(server, id).await.ttl >= 0,
-        "the lease must outlive its original deadline"
+        "the lease must outlive its original deadline, and have its full TTL"
     );
 }

@@ -1,6 +1,7 @@
 //! Tests of the Cluster, Maintenance, Lock, Election and Health services, and of unknown methods.
 
 use kontiki_proto::etcd::{v3electionpb, v3lockpb};
+use kontiki_wait::{TIMEOUT, eventually};
 use pb::auth_client::AuthClient;
 use v3electionpb::election_client::ElectionClient;
 use v3lockpb::lock_client::LockClient;
@@ -440,6 +441,20 @@ async fn alarms_are_activated_listed_and_deactivated() {
     server.kv().put(put).await.unwrap();
 }
 
+/// Waits until a lock or an election has this many holders and waiters.
+async fn wait_for_keys(server: &TestServer, name: &str, count: i64) {
+    let [start, end] = ['/', '0'].map(|last| format!("{name}{last}"));
+    eventually(&format!("{name} has {count} keys"), async || {
+        server.get(&start, &end).await.count == count
+    })
+    .await;
+}
+
+async fn assert_blocked(call: impl Future<Output: std::fmt::Debug>) {
+    let result = tokio::time::timeout(Duration::from_millis(100), call).await;
+    result.expect_err("the call must wait for the holder");
+}
+
 #[tokio::test]
 async fn lock_is_exclusive_and_passes_to_next_waiter() {
     let server = &start_server().await;
@@ -454,7 +469,7 @@ async fn lock_is_exclusive_and_passes_to_next_waiter() {
         .into_inner();
     assert!(first.key.starts_with(b"l/"));
     let mut waiter = LockClient::new(server.channel.clone());
-    let second = tokio::spawn(async move {
+    let mut second = tokio::spawn(async move {
         waiter
             .lock(v3lockpb::LockRequest {
                 name: "l".into(),
@@ -462,17 +477,14 @@ async fn lock_is_exclusive_and_passes_to_next_waiter() {
             })
             .await
     });
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(
-        !second.is_finished(),
-        "the first client still holds the lock"
-    );
+    wait_for_keys(server, "l", 2).await;
+    assert_blocked(&mut second).await;
     lock.unlock(v3lockpb::UnlockRequest {
         key: first.key.clone(),
     })
     .await
     .unwrap();
-    let second = tokio::time::timeout(Duration::from_secs(5), second)
+    let second = tokio::time::timeout(TIMEOUT, second)
         .await
         .unwrap()
         .unwrap()
@@ -489,17 +501,9 @@ async fn lock_is_exclusive_and_passes_to_next_waiter() {
             })
             .await
     });
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(server.get("l/", "l0").await.count, 2);
+    wait_for_keys(server, "l", 2).await;
     third.abort();
-    let key_deleted = async {
-        while server.get("l/", "l0").await.count != 1 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(5), key_deleted)
-        .await
-        .expect("the key of a disconnected waiter was not deleted");
+    wait_for_keys(server, "l", 1).await;
     let no_lease = code_and_message(
         lock.lock(v3lockpb::LockRequest {
             name: "l".into(),
@@ -556,16 +560,16 @@ async fn election_has_one_leader_and_notifies_observers() {
         "uno"
     );
     let mut other = ElectionClient::new(server.channel.clone());
-    let second = tokio::spawn(async move { other.campaign(campaign("two")).await });
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(!second.is_finished());
+    let mut second = tokio::spawn(async move { other.campaign(campaign("two")).await });
+    wait_for_keys(server, "e", 2).await;
+    assert_blocked(&mut second).await;
     election
         .resign(v3electionpb::ResignRequest {
             leader: Some(leader_key),
         })
         .await
         .unwrap();
-    tokio::time::timeout(Duration::from_secs(5), second)
+    tokio::time::timeout(TIMEOUT, second)
         .await
         .unwrap()
         .unwrap()

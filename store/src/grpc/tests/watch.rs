@@ -2,6 +2,7 @@
 
 use kontiki_mvcc::{Alarm, AlarmKind};
 use kontiki_proto::etcd::mvccpb;
+use kontiki_wait::in_time;
 use mvccpb::event::EventType;
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
@@ -42,9 +43,8 @@ impl TestWatchStream {
     }
 
     async fn next(&mut self) -> pb::WatchResponse {
-        tokio::time::timeout(Duration::from_secs(5), self.rx.message())
+        in_time("waiting for a watch response", self.rx.message())
             .await
-            .expect("timed out waiting for a watch response")
             .unwrap()
             .unwrap()
     }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_wait::{eventually, in_time, pace};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -41,12 +42,11 @@ async fn post(addr: SocketAddr, path: &str, body: &str) -> (u16, String) {
     );
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut response = String::new();
-    tokio::time::timeout(
-        Duration::from_secs(10),
+    in_time(
+        "waiting for the response",
         stream.read_to_string(&mut response),
     )
     .await
-    .expect("timed out waiting for the response")
     .unwrap();
     let status = response.split(' ').nth(1).unwrap().parse().unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -91,9 +91,8 @@ async fn read_stream_lines(addr: SocketAddr, path: &str, body: &str, count: usiz
         if objects.len() >= count {
             return objects;
         }
-        let read = tokio::time::timeout(Duration::from_secs(10), stream.read(&mut buffer))
+        let read = in_time("waiting for more lines", stream.read(&mut buffer))
             .await
-            .expect("timed out waiting for more lines")
             .unwrap();
         assert!(read > 0, "the response ended early: {received}");
         received.push_str(std::str::from_utf8(&buffer[..read]).unwrap());
@@ -240,7 +239,7 @@ async fn gateway_watch_continues_after_request_body_ends() {
                 ..Default::default()
             };
             writer.put(put).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            pace(Duration::from_millis(20)).await;
         }
     });
     let received =
@@ -294,18 +293,18 @@ async fn gateway_responses_match_etcd() {
         kontiki_skip::skip(format_args!("{ETCD} is not on this machine"));
         return;
     }
-    let free_addr = || {
-        std::net::TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-    };
-    let client = free_addr();
-    let peer = free_addr();
+    // A socket that does not listen keeps others from getting the port, but lets etcd bind.
+    let reservations = [(); 2].map(|()| tokio::net::TcpSocket::new_v4().unwrap());
+    let [client, peer] = reservations.each_ref().map(|socket| {
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        socket.local_addr().unwrap()
+    });
     let dir = tempfile::tempdir().unwrap();
     let client_url = format!("http://{client}");
     let peer_url = format!("http://{peer}");
-    let mut etcd = std::process::Command::new(ETCD)
+    let mut etcd = tokio::process::Command::new(ETCD)
+        .kill_on_drop(true)
         .arg("--data-dir")
         .arg(dir.path().join("data"))
         .args([
@@ -327,17 +326,14 @@ async fn gateway_responses_match_etcd() {
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    let ready = async {
-        while TcpStream::connect(client).await.is_err()
-            || !post(client, "/v3/kv/range", r#"{"key":"eA=="}"#)
+    eventually("etcd starts", async || {
+        TcpStream::connect(client).await.is_ok()
+            && post(client, "/v3/kv/range", r#"{"key":"eA=="}"#)
                 .await
                 .1
                 .contains("header")
-        {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    let started = tokio::time::timeout(Duration::from_secs(30), ready).await;
+    })
+    .await;
     let server = start_server().await;
     let mut differences = Vec::new();
     for (path, body) in [
@@ -398,8 +394,6 @@ async fn gateway_responses_match_etcd() {
             ));
         }
     }
-    etcd.kill().unwrap();
-    etcd.wait().unwrap();
-    assert!(started.is_ok(), "etcd did not start");
+    etcd.kill().await.unwrap();
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }

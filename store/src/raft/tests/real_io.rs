@@ -11,6 +11,7 @@ use kontiki_base::net::{NetError, PeerHandler, PeerNet, PeerRpc, PeerStream, Ref
 use kontiki_base::{BoxFuture, MemberId};
 use kontiki_mvcc::NEVER_COMPACTED;
 use kontiki_proto::env::SystemEnv;
+use kontiki_wait::{eventually, pace, until_ok};
 use parking_lot::Mutex;
 
 use super::sim_cluster::{OrderCheckingSink, write};
@@ -119,21 +120,24 @@ fn read_value(node: &RaftNode, key: &str) -> Option<(Bytes, i64)> {
         .map(|kv| (kv.value, kv.version))
 }
 
+/// Waits until the WAL is purged at least up to `index`, and returns how far it is.
+async fn wait_for_purge(node: &RaftNode, index: u64) -> u64 {
+    until_ok(&format!("the WAL is purged up to {index}"), async || {
+        let purged = node.inner.wal.status().purged.index.get();
+        (purged >= index).then_some(purged).ok_or(purged)
+    })
+    .await
+}
+
 /// Shuts a member down and waits until all its references to the engine are dropped.
 async fn close(node: Arc<RaftNode>) {
     let engine = node.engine();
     node.shutdown().await;
     drop(node);
-    for _ in 0..500 {
-        if Arc::strong_count(&engine) == 1 {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!(
-        "{} references to the engine remain after shutdown",
-        Arc::strong_count(&engine) - 1
-    );
+    eventually("the engine is released", async || {
+        Arc::strong_count(&engine) == 1
+    })
+    .await;
 }
 
 fn copy_dir(from: &Path, to: &Path) {
@@ -163,19 +167,11 @@ async fn member_on_real_files_purges_wal_and_recovers_from_crash() {
             async move { write(&node, &format!("k{round}-{i}"), &body).await.unwrap() }
         });
         futures::future::join_all(writes).await;
-        tokio::time::sleep(Duration::from_millis(700)).await;
+        pace(Duration::from_millis(700)).await;
     }
     node.read_barrier().await.unwrap();
     // After 3 MB of WAL, the member flushes and purges automatically.
-    let mut purged = 0;
-    for _ in 0..100 {
-        purged = node.inner.wal.status().purged.index.get();
-        if purged > 0 {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(purged > 0);
+    let purged = wait_for_purge(&node, 1).await;
     assert!(purged <= node.engine().flushed().pos.index.get());
     // A copy of the live files simulates the state after a power failure.
     let crashed = tempfile::tempdir().unwrap();
@@ -343,9 +339,10 @@ impl TcpHost {
         let engine = node.engine();
         node.kill().await;
         drop(node);
-        while Arc::strong_count(&engine) > 1 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        eventually("the engine is released", async || {
+            Arc::strong_count(&engine) == 1
+        })
+        .await;
     }
 }
 
@@ -359,18 +356,15 @@ pub(super) fn initial_members(hosts: &[TcpHost]) -> Vec<InitialMember> {
 }
 
 pub(super) async fn wait_for_leader(hosts: &[TcpHost]) -> usize {
-    for _ in 0..1_000 {
-        let is_leader = |host: &TcpHost| {
-            host.node
-                .as_ref()
-                .is_some_and(|node| node.status().borrow().role == Role::Leader)
-        };
-        if let Some(found) = hosts.iter().position(is_leader) {
-            return found;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("no leader");
+    let is_leader = |host: &TcpHost| {
+        host.node
+            .as_ref()
+            .is_some_and(|node| node.status().borrow().role == Role::Leader)
+    };
+    until_ok("a member leads", async || {
+        hosts.iter().position(is_leader).ok_or("no leader")
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -401,30 +395,16 @@ async fn tcp_cluster_survives_leader_loss_and_sends_snapshot() {
             async move { write(&node, &format!("k{round}-{i}"), &body).await.unwrap() }
         });
         futures::future::join_all(writes).await;
-        tokio::time::sleep(Duration::from_millis(900)).await;
+        pace(Duration::from_millis(900)).await;
     }
     let new_leader = wait_for_leader(&hosts).await;
-    let mut purged = 0;
-    for _ in 0..100 {
-        purged = hosts[new_leader]
-            .node
-            .as_ref()
-            .unwrap()
-            .inner
-            .wal
-            .status()
-            .purged
-            .index
-            .get();
-        if purged > 10 {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(purged > 10, "{purged}");
+    let purged = wait_for_purge(hosts[new_leader].node.as_ref().unwrap(), 11).await;
     hosts[old_leader].start(old_leader, &cluster).await;
     let rejoined = hosts[old_leader].node.clone().unwrap();
-    rejoined.read_barrier().await.unwrap();
+    until_ok("the member catches up", async || {
+        rejoined.read_barrier().await
+    })
+    .await;
     assert_eq!(
         read_value(&rejoined, "without the leader"),
         Some((Bytes::from_static(b"v"), 1))
@@ -438,19 +418,7 @@ async fn tcp_cluster_survives_leader_loss_and_sends_snapshot() {
     assert_eq!(read_value(&rejoined, "k5-99"), Some((Bytes::from(body), 1)));
     // The snapshot is installed before the WAL entries that it covers are purged, so wait for the
     // purge.
-    let mut rejoined_purged = 0;
-    for _ in 0..100 {
-        rejoined_purged = rejoined.inner.wal.status().purged.index.get();
-        if rejoined_purged >= purged {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    assert!(
-        rejoined_purged >= purged,
-        "the member should have received a snapshot: purged up to {rejoined_purged}, the leader \
-         up to {purged}"
-    );
+    wait_for_purge(&rejoined, purged).await;
     write(&rejoined, "all are here", "v").await.unwrap();
     drop((survivor, rejoined));
     for host in &mut hosts {
