@@ -10,6 +10,7 @@ mod aggregated_scales;
 mod common;
 mod containment;
 mod custom_scales;
+mod leadership;
 mod node_sessions;
 mod relists;
 mod scheduler_inputs;
@@ -41,6 +42,7 @@ use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{
     AgentMessage, FeedUpdate, Heartbeat, Hello, PodSet, PodStatus, PodStatusBatch,
 };
+use kontiki_wait::{TIMEOUT, in_time};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -67,12 +69,14 @@ impl Drop for TestServer {
 /// Differs from the default, so that tests notice whether agents are told.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
 
-fn settings() -> Settings {
-    let second = Duration::from_secs(1);
+/// The node grace period of the tests that wait for it to expire.
+const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+fn settings(node_grace_period: Duration) -> Settings {
     Settings {
-        node_grace_period: second * 2,
-        node_startup_grace_period: second * 4,
-        missing_node_quarantine: second,
+        node_grace_period,
+        node_startup_grace_period: node_grace_period * 2,
+        missing_node_quarantine: node_grace_period / 2,
         ..Settings::default()
     }
 }
@@ -83,13 +87,28 @@ async fn forward<T: Copy>(mut from: watch::Receiver<T>, to: watch::Sender<T>) {
     }
 }
 
+/// Starts a server that gives up on no node, however long the test stalls.
 async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> TestServer {
+    start_server_with(api, peers, leader_term, settings(TIMEOUT * 4)).await
+}
+
+/// Starts a server that gives up on a node after [`SHORT_GRACE_PERIOD`].
+async fn start_strict_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> TestServer {
+    start_server_with(api, peers, leader_term, settings(SHORT_GRACE_PERIOD)).await
+}
+
+async fn start_server_with(
+    api: &str,
+    peers: &[&str],
+    leader_term: Option<u64>,
+    settings: Settings,
+) -> TestServer {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let caches = Caches::new(
         &api_config(&[api]),
         env.clone(),
         Arc::new(Metrics::default()),
-        settings(),
+        settings,
     )
     .unwrap();
     let (leadership, receiver) = watch::channel(leader_term.map(Term::new));
@@ -292,6 +311,11 @@ fn available_replicas(fake: &FakeApiServer) -> u64 {
         .unwrap_or(0)
 }
 
+fn observed_replicas(fake: &FakeApiServer) -> u64 {
+    let deployment = fake.get(Kind::Deployment, &key("web")).unwrap();
+    deployment["status"]["replicas"].as_u64().unwrap_or(0)
+}
+
 fn has_converged(fake: &FakeApiServer, replicas: u64) -> bool {
     let pods = fake.list(Kind::Pod);
     let ready = pods
@@ -308,7 +332,7 @@ async fn deployment_converges_and_idle_cluster_causes_no_writes() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;
     create_namespace(&fake);
-    let server = start_server(&api, &[], Some(7)).await;
+    let server = start_strict_server(&api, &[], Some(7)).await;
     let agents = [
         start_agent(server.url.clone(), "n1"),
         start_agent(server.url.clone(), "n2"),
@@ -346,11 +370,16 @@ async fn deployment_converges_and_idle_cluster_causes_no_writes() {
     })
     .await;
 
-    // An idle cluster causes no writes, despite the heartbeats.
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let before = fake.writes().len();
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(fake.writes()[before..], [] as [String; 0]);
+    let writes_during_heartbeats = async |count: u64| {
+        let before = fake.writes().len();
+        let heartbeats = &server.caches.metrics.heartbeats;
+        let last = heartbeats.get() + count;
+        eventually("heartbeats arrive", || heartbeats.get() >= last).await;
+        fake.writes().split_off(before)
+    };
+    let has_settled = async || writes_during_heartbeats(8).await.is_empty();
+    kontiki_wait::eventually("the controllers settle", has_settled).await;
+    assert_eq!(writes_during_heartbeats(20).await, [""; 0]);
 
     fake.update(Kind::Deployment, &key("web"), |d| {
         d["spec"]["replicas"] = json!(2)
@@ -364,7 +393,7 @@ async fn dead_node_has_its_pods_replaced_and_can_rejoin() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;
     create_namespace(&fake);
-    let server = start_server(&api, &[], Some(1)).await;
+    let server = start_strict_server(&api, &[], Some(1)).await;
     let agents: Vec<_> = ["n1", "n2", "n3"]
         .map(|n| start_agent(server.url.clone(), n))
         .into();
@@ -420,8 +449,8 @@ async fn dead_node_has_its_pods_replaced_and_can_rejoin() {
 async fn follower_relays_heartbeats_to_the_leader() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;
-    let leader = start_server(&api, &[], Some(3)).await;
-    let follower = start_server(&api, &["http://127.0.0.1:1", &leader.url], None).await;
+    let leader = start_strict_server(&api, &[], Some(3)).await;
+    let follower = start_strict_server(&api, &["http://127.0.0.1:1", &leader.url], None).await;
     let agent = start_agent(follower.url.clone(), "n1");
     let ready = || {
         let node = fake.get(Kind::Node, &ObjectKey::new("", "n1"));
@@ -434,10 +463,15 @@ async fn follower_relays_heartbeats_to_the_leader() {
         })
     };
     eventually("the node is registered", ready).await;
-    for _ in 0..40 {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        assert!(ready(), "the node became not ready despite its heartbeats");
-    }
+    eventually(
+        "the agent has sent heartbeats for two grace periods",
+        || {
+            assert!(ready(), "the node became not ready despite its heartbeats");
+            let heartbeats = follower.caches.metrics.heartbeats.get();
+            HEARTBEAT_INTERVAL * u32::try_from(heartbeats).unwrap() > SHORT_GRACE_PERIOD * 2
+        },
+    )
+    .await;
     agent.abort();
     eventually("the node is not ready after its heartbeats stop", || {
         !ready()
@@ -457,10 +491,7 @@ async fn server_shutdown_closes_node_sessions() {
     .await;
     server.stop.notify_one();
     for agent in [first, start_agent(server.url.clone(), "n2")] {
-        tokio::time::timeout(Duration::from_secs(10), agent)
-            .await
-            .expect("the session closes")
-            .unwrap();
+        in_time("the session closes", agent).await.unwrap();
     }
 }
 
@@ -518,8 +549,10 @@ async fn lagging_watches_do_not_cause_duplicate_creates() {
     fake.with_state(|s| s.lag = Duration::from_millis(150));
     let _server = start_server(&api, &[], Some(1)).await;
     fake.create(deployment(20));
-    eventually("twenty pods exist", || fake.list(Kind::Pod).len() == 20).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    eventually("the controllers have seen their pods", || {
+        observed_replicas(&fake) >= 20
+    })
+    .await;
     let created = fake.writes().iter().filter(|w| *w == "create pods").count();
     assert_eq!(
         (
@@ -529,43 +562,6 @@ async fn lagging_watches_do_not_cause_duplicate_creates() {
         ),
         (20, 20, 1)
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn controllers_write_only_as_leader_of_the_current_term() {
-    let fake = FakeApiServer::new();
-    let api = fake.serve().await;
-    create_namespace(&fake);
-    fake.with_state(|s| s.term = 5);
-    let server = start_server(&api, &[], None).await;
-    fake.create(deployment(3));
-    server.caches.wait_until(Caches::has_synced).await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!(
-        fake.writes(),
-        [] as [String; 0],
-        "a follower must not write"
-    );
-    server.leadership.send_replace(Some(Term::new(4)));
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(
-        fake.list(Kind::Pod).len() + fake.list(Kind::ReplicaSet).len(),
-        0,
-        "a leader with a stale term must not write"
-    );
-    server.leadership.send_replace(Some(Term::new(5)));
-    eventually("the leader creates the pods", || {
-        fake.list(Kind::Pod).len() == 3
-    })
-    .await;
-    server.leadership.send_replace(None);
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    let before = fake.writes().len();
-    fake.update(Kind::Deployment, &key("web"), |d| {
-        d["spec"]["replicas"] = json!(9)
-    });
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!(fake.writes().len(), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -961,7 +957,7 @@ impl FeedStream {
     /// Applies the next update and returns the keys of its records, or `None` if the stream ends.
     async fn next(&mut self, replica: &mut Replica) -> Option<Vec<String>> {
         loop {
-            let message = tokio::time::timeout(Duration::from_secs(20), self.0.message()).await;
+            let message = tokio::time::timeout(TIMEOUT, self.0.message()).await;
             if let Some(changes) = self.1.push(message.unwrap().unwrap()?).unwrap() {
                 changes
                     .iter()
@@ -1019,7 +1015,7 @@ async fn feed_is_rejected_while_a_kind_that_it_needs_cannot_be_listed() {
     fake.with_state(|s| s.unlistable = Some(Kind::NetworkPolicy));
     let server = start_server(&api, &[], Some(1)).await;
     let mut stream = FeedStream::open(&server, &Replica::default()).await;
-    let message = tokio::time::timeout(Duration::from_secs(30), stream.0.message()).await;
+    let message = tokio::time::timeout(TIMEOUT, stream.0.message()).await;
     let status = message.unwrap().unwrap_err();
     assert_eq!(status.code(), tonic::Code::Unavailable);
     assert!(status.message().contains("networkpolicies"), "{status}");
@@ -1099,7 +1095,13 @@ async fn informers_return_to_their_own_server() {
     create_namespace(&own);
     create_namespace(&other);
     let api = api_config(&[&own.serve().await, &other.serve().await]);
-    let caches = Caches::new(&api, Arc::new(SystemEnv::new()), Arc::default(), settings()).unwrap();
+    let caches = Caches::new(
+        &api,
+        Arc::new(SystemEnv::new()),
+        Arc::default(),
+        Settings::default(),
+    )
+    .unwrap();
     caches.client.switch_server();
     let _informers = tokio::spawn(caches.clone().run(std::future::pending()));
     eventually("the caches sync", || caches.has_synced()).await;

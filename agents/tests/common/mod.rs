@@ -24,6 +24,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::ApiConfig;
 use kontiki_control::Kind;
 use kontiki_proto::api as pb;
+use kontiki_wait::let_time_pass;
 use parking_lot::Mutex;
 use pb::resources_server::{Resources, ResourcesServer};
 use serde_json::{Value, json};
@@ -41,6 +42,8 @@ pub struct State {
     pub writes: Vec<String>,
     /// The store's term. Zero disables fencing.
     pub term: u64,
+    /// The number of writes that were rejected for their term.
+    pub fenced_writes: usize,
     /// Each entry makes the next request with that verb fail with that code.
     pub injected_errors: Vec<(&'static str, Code)>,
     /// The largest number of writes in one transaction so far.
@@ -111,9 +114,10 @@ impl State {
         }
     }
 
-    fn check_fence(&self, options: Option<&pb::WriteOptions>) -> Result<(), Status> {
+    fn check_fence(&mut self, options: Option<&pb::WriteOptions>) -> Result<(), Status> {
         let fence_term = options.map_or(0, |o| o.fence_term);
         if self.term != 0 && fence_term != 0 && fence_term != self.term {
+            self.fenced_writes += 1;
             return Err(api_status(
                 Code::Fenced,
                 "fenced: written under an old term",
@@ -541,7 +545,7 @@ impl FakeApiServer {
                 let lag = server.state.lock().lag;
                 // Even a sleep of zero yields, and would miss a lag that a test sets meanwhile.
                 if !lag.is_zero() {
-                    tokio::time::sleep(lag).await;
+                    let_time_pass(lag).await;
                 }
                 revision.mark_unchanged();
                 let (entries, current_revision) = {
@@ -832,17 +836,7 @@ pub fn api_config(urls: &[&str]) -> ApiConfig {
     }
 }
 
-/// Waits until `condition` is true. Panics after 20 seconds.
+/// [`kontiki_wait::eventually`] for a condition that awaits nothing.
 pub async fn eventually(description: &str, condition: impl Fn() -> bool) {
-    let wait = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    assert!(
-        tokio::time::timeout(Duration::from_secs(20), wait)
-            .await
-            .is_ok(),
-        "timed out waiting until: {description}"
-    );
+    kontiki_wait::eventually(description, async || condition()).await;
 }

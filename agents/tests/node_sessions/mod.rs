@@ -11,13 +11,15 @@ use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{AgentMessage, Heartbeat, Hello, RelayRequest};
+use kontiki_wait::TIMEOUT;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
 use crate::common::{FakeApiServer, eventually};
 use crate::{
-    HEARTBEAT_INTERVAL, TestServer, create_namespace, settings, start_agent, start_server,
+    HEARTBEAT_INTERVAL, SHORT_GRACE_PERIOD, TestServer, create_namespace, start_agent,
+    start_server, start_strict_server,
 };
 
 /// The `Hello` of one run of the agent of `n1`.
@@ -81,7 +83,7 @@ async fn connect_until_decided(
 }
 
 async fn end_of(session: JoinHandle<Status>) -> Code {
-    let ended = tokio::time::timeout(Duration::from_secs(20), session).await;
+    let ended = tokio::time::timeout(TIMEOUT, session).await;
     ended.expect("the session ends").unwrap().code()
 }
 
@@ -118,9 +120,9 @@ fn registered_address(fake: &FakeApiServer) -> Value {
 async fn copy_of_a_running_node_is_refused_by_every_server() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;
-    let leader = start_server(&api, &[], Some(1)).await;
-    let follower = start_server(&api, &[&leader.url], None).await;
-    let other_follower = start_server(&api, &[&leader.url], None).await;
+    let leader = start_strict_server(&api, &[], Some(1)).await;
+    let follower = start_strict_server(&api, &[&leader.url], None).await;
+    let other_follower = start_strict_server(&api, &[&leader.url], None).await;
     let original = connect(&follower, hello(1, "10.0.0.1", "a")).await.unwrap();
 
     let copies = [
@@ -165,8 +167,8 @@ async fn copy_of_a_running_node_is_refused_by_every_server() {
 async fn server_that_cannot_ask_the_leader_gives_the_node_to_no_other_machine() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;
-    let leader = start_server(&api, &[], Some(1)).await;
-    let isolated = start_server(&api, &["http://127.0.0.1:1"], None).await;
+    let leader = start_strict_server(&api, &[], Some(1)).await;
+    let isolated = start_strict_server(&api, &["http://127.0.0.1:1"], None).await;
     let _original = connect(&leader, hello(1, "10.0.0.1", "a")).await.unwrap();
     let copy = connect(&isolated, hello(2, "10.0.0.1", "b")).await;
     assert_eq!(copy.unwrap_err().code(), Code::Unavailable);
@@ -175,7 +177,7 @@ async fn server_that_cannot_ask_the_leader_gives_the_node_to_no_other_machine() 
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_is_refused_if_an_earlier_version_has_registered_the_node() {
     let fake = FakeApiServer::new();
-    let server = start_server(&fake.serve().await, &[], Some(1)).await;
+    let server = start_strict_server(&fake.serve().await, &[], Some(1)).await;
     let _original = connect(&server, hello(1, "10.0.0.1", "a")).await.unwrap();
     fake.update(Kind::Node, &ObjectKey::new("", "n1"), |node| {
         node["metadata"]["annotations"] = json!({});
@@ -204,7 +206,7 @@ async fn condition_is_removed_when_no_agent_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_agent_is_accepted_at_once_and_a_moved_one_after_the_grace_period() {
     let fake = FakeApiServer::new();
-    let server = start_server(&fake.serve().await, &[], Some(1)).await;
+    let server = start_strict_server(&fake.serve().await, &[], Some(1)).await;
     // The server cannot know yet that the first process has ended.
     let first = connect(&server, hello(1, "10.0.0.1", "a")).await.unwrap();
     let second = connect(&server, hello(2, "10.0.0.1", "a")).await.unwrap();
@@ -214,7 +216,7 @@ async fn restarted_agent_is_accepted_at_once_and_a_moved_one_after_the_grace_per
     let stopped_at = server.caches.env.now_mono();
     let moved = connect_until_decided(&server, hello(3, "10.0.0.2", "b")).await;
     let waited = server.caches.env.now_mono().since(stopped_at);
-    assert!(waited >= settings().node_grace_period / 2, "{waited:?}");
+    assert!(waited >= SHORT_GRACE_PERIOD / 2, "{waited:?}");
     assert_eq!(registered_address(&fake), "10.0.0.2");
     assert_eq!(condition(&fake, DUPLICATE_AGENT), None);
 
@@ -228,7 +230,7 @@ async fn restarted_agent_is_accepted_at_once_and_a_moved_one_after_the_grace_per
 async fn another_machine_waits_for_the_leases_of_fenced_pods() {
     let fake = FakeApiServer::new();
     create_namespace(&fake);
-    let server = start_server(&fake.serve().await, &[], Some(1)).await;
+    let server = start_strict_server(&fake.serve().await, &[], Some(1)).await;
     let original = connect(&server, hello(1, "10.0.0.1", "a")).await.unwrap();
     original.abort();
     let is_unreachable = || condition(&fake, "Ready").unwrap()["status"] == "Unknown";
@@ -303,14 +305,14 @@ async fn assert_last_status_is_retried_after(error: kontiki_base::Code) {
 #[tokio::test(flavor = "multi_thread")]
 async fn time_without_a_quorum_does_not_count_against_a_node() {
     let fake = FakeApiServer::new();
-    let leader = start_server(&fake.serve().await, &[], Some(1)).await;
+    let leader = start_strict_server(&fake.serve().await, &[], Some(1)).await;
     let session = connect(&leader, hello(1, "10.0.0.1", "a")).await.unwrap();
     let term = leader.confirmed_leadership.send_replace(None);
     session.abort();
 
     let silence_ms = || leader.caches.state().liveness.get("n1")?.heartbeat_age_ms;
     eventually("the node is silent for two grace periods", || {
-        silence_ms().map(Duration::from_millis) > Some(2 * settings().node_grace_period)
+        silence_ms().map(Duration::from_millis) > Some(2 * SHORT_GRACE_PERIOD)
     })
     .await;
     let is_unreachable = || condition(&fake, "Ready").unwrap()["status"] == "Unknown";
@@ -324,8 +326,8 @@ async fn time_without_a_quorum_does_not_count_against_a_node() {
 async fn leader_fetches_the_heartbeats_that_a_follower_cannot_relay() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;
-    let follower = start_server(&api, &["http://127.0.0.1:1"], None).await;
-    let leader = start_server(&api, &[&follower.url], Some(1)).await;
+    let follower = start_strict_server(&api, &["http://127.0.0.1:1"], None).await;
+    let leader = start_strict_server(&api, &[&follower.url], Some(1)).await;
     let session = connect(&follower, hello(1, "10.0.0.1", "a")).await.unwrap();
     let heard_for_ms = || {
         let liveness = leader.caches.state().liveness.get("n1").copied()?;
@@ -333,7 +335,7 @@ async fn leader_fetches_the_heartbeats_that_a_follower_cannot_relay() {
             .since_leader_ms
             .checked_sub(liveness.heartbeat_age_ms?)
     };
-    let grace_period_ms = settings().node_grace_period.as_millis();
+    let grace_period_ms = SHORT_GRACE_PERIOD.as_millis();
     eventually("the leader hears the node for a grace period", || {
         heard_for_ms().is_some_and(|ms| u128::from(ms) > grace_period_ms)
     })

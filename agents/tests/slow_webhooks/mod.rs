@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
+use kontiki_client::api::WEBHOOK_REQUEST_TIMEOUT;
 use kontiki_control::Kind;
 use serde_json::{Value, json};
 
@@ -12,6 +13,17 @@ use crate::{available_replicas, create_namespace, deployment, start_agent, start
 
 fn namespace(name: &str) -> Value {
     json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } })
+}
+
+async fn roll_out_while_writes_are_held(fake: &FakeApiServer) {
+    fake.create(deployment(2));
+    let available = eventually("the Deployment is available", || {
+        available_replicas(fake) == 2
+    });
+    // After that timeout, the held writes would no longer be in the way.
+    tokio::time::timeout(WEBHOOK_REQUEST_TIMEOUT / 2, available)
+        .await
+        .expect("the held writes should not delay the Deployment");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -33,11 +45,7 @@ async fn replica_sets_that_wait_for_a_webhook_do_not_starve_a_deployment() {
     let _agent = start_agent(server.url.clone(), "n1");
     let held = || fake.held_requests.load(Ordering::SeqCst);
     eventually("all ReplicaSets wait", || held() >= 40).await;
-    fake.create(deployment(2));
-    eventually("the Deployment is available", || {
-        available_replicas(&fake) == 2
-    })
-    .await;
+    roll_out_while_writes_are_held(&fake).await;
     assert_eq!(fake.list(Kind::Pod).len(), 2);
     fake.held_namespaces.send_replace(None);
     eventually("all pods exist", || fake.list(Kind::Pod).len() == 42).await;
@@ -67,11 +75,7 @@ async fn binding_that_waits_for_a_webhook_does_not_stop_the_scheduler() {
     fake.update(Kind::Pod, &slow_pod, |pod| {
         pod["metadata"]["labels"] = json!({"a": "b"})
     });
-    fake.create(deployment(2));
-    eventually("the Deployment is available", || {
-        available_replicas(&fake) == 2
-    })
-    .await;
+    roll_out_while_writes_are_held(&fake).await;
 
     fake.with_state(|state| state.injected_errors.push(("transact", Code::Internal)));
     fake.held_namespaces.send_replace(None);

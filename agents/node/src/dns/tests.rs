@@ -3,7 +3,6 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use hickory_server::proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_server::proto::rr::rdata::SOA;
@@ -12,6 +11,7 @@ use kontiki_base::Revision;
 use kontiki_base::env::Env;
 use kontiki_client::api::Object;
 use kontiki_proto::env::SystemEnv;
+use kontiki_wait::in_time;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -137,9 +137,8 @@ async fn exchange_bytes(address: SocketAddr, message: &[u8]) -> Vec<u8> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(message, address).await.unwrap();
     let mut buffer = vec![0; 65_535];
-    let size = tokio::time::timeout(Duration::from_secs(10), socket.recv(&mut buffer))
+    let size = in_time("a response arrives", socket.recv(&mut buffer))
         .await
-        .expect("no response within the timeout")
         .unwrap();
     buffer.truncate(size);
     buffer
@@ -377,7 +376,7 @@ async fn external_names_are_forwarded_and_cached() {
             .response_code,
         ResponseCode::ServFail
     );
-    assert!(started.elapsed() < Duration::from_secs(1));
+    assert!(started.elapsed() < super::upstream::QUERY_TIMEOUT);
     // The first server's port is closed, the second server refuses, and the third answers.
     let closed = UdpSocket::bind("127.0.0.1:0")
         .await

@@ -22,7 +22,7 @@ pub(super) const DNS_PORT: u16 = 53;
 /// Timeout for each server in the first and in the second round.
 const ATTEMPT_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 /// Overall timeout of a query. Resolvers in pods wait for five seconds.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// The servers count as down after this many consecutive queries during which no server responded
 /// to anything.
 const MAX_UNANSWERED_QUERIES: u32 = 8;

@@ -1,13 +1,13 @@
 //! Tests of the kubelet API over real TLS, with simulated pods.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty};
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig;
 use kontiki_proto::env::SystemEnv;
+use kontiki_wait::{eventually, until_ok};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde_json::json;
@@ -185,11 +185,11 @@ impl Fixture {
         let (url, _) = server.serve("127.0.0.1:0".parse().unwrap()).await;
         let ca = TestCa::new();
         let dir = tempfile::tempdir().unwrap();
-        let port = std::net::TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .port();
+        // A socket that does not listen keeps others from getting the port, but lets the agent bind.
+        let reservation = tokio::net::TcpSocket::new_v4().unwrap();
+        reservation.set_reuseaddr(true).unwrap();
+        reservation.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let port = reservation.local_addr().unwrap().port();
         let mut agent = node_config(url, Arc::clone(&runtime), port, &ca, dir.path(), env);
         configure(&mut agent);
         let agent =
@@ -215,13 +215,10 @@ impl Fixture {
     async fn run_pod(&self, uid: &str, pod: serde_json::Value) {
         self.server
             .update_state(|s| _ = s.pods.insert(uid.into(), pod));
-        for attempt in 0.. {
-            if self.server.state().pods[uid]["status"]["phase"] == "Running" {
-                break;
-            }
-            assert!(attempt < 500, "the pod did not reach the Running phase");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        eventually("the pod runs", async || {
+            self.server.state().pods[uid]["status"]["phase"] == "Running"
+        })
+        .await;
     }
 
     async fn get_as(&self, identity: Identity, path: &str) -> Reply {
@@ -483,14 +480,13 @@ impl Fixture {
         uid: &str,
         predicate: impl Fn(&serde_json::Value) -> bool,
     ) {
-        for attempt in 0.. {
+        until_ok("the container reaches a state", async || {
             let status = self.server.state().pods[uid]["status"].clone();
-            if predicate(&status["containerStatuses"][0]["state"]) {
-                break;
-            }
-            assert!(attempt < 1_500, "{status}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            predicate(&status["containerStatuses"][0]["state"])
+                .then_some(())
+                .ok_or(status)
+        })
+        .await;
     }
 }
 
@@ -664,19 +660,18 @@ async fn probes_are_counted_until_their_pod_is_removed() {
     let series =
         r#"prober_probe_total{container="c",namespace="d",pod="probed",probe_type="Readiness""#;
     for is_present in [true, false] {
-        for attempt in 0.. {
-            if fixture
-                .get_as(SERVER, "/metrics/probes")
-                .await
-                .2
-                .contains(series)
-                == is_present
-            {
-                break;
-            }
-            assert!(attempt < 500, "the series should be present: {is_present}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        eventually(
+            &format!("the series is present: {is_present}"),
+            async || {
+                fixture
+                    .get_as(SERVER, "/metrics/probes")
+                    .await
+                    .2
+                    .contains(series)
+                    == is_present
+            },
+        )
+        .await;
         fixture
             .server
             .update_state(|state| drop(state.pods.remove("p")));

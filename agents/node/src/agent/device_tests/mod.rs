@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_client::{AbortOnDrop, ApiConfig, Client};
+use kontiki_wait::eventually;
 
 use crate::api::events::NodeEventRecorder;
 use crate::config::NodePolicy;
@@ -29,16 +30,6 @@ use crate::testing::clock::TestClock;
 use crate::volumes;
 
 const DEVICE_SOCKET: &str = "device-plugins/kubelet.sock";
-
-async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let result = tokio::time::timeout(Duration::from_secs(60), wait).await;
-    result.expect(what);
-}
 
 struct TestNode {
     _tasks: AbortOnDrop,

@@ -20,6 +20,7 @@ use kontiki_base::BoxFuture;
 use kontiki_base::env::{Env, MonoTime, Task, WallMs};
 use kontiki_client::ApiConfig;
 use kontiki_proto::env::SystemEnv;
+use kontiki_wait::{eventually, let_time_pass, until};
 use serde_json::{Value, json};
 
 use crate::NodeAgent;
@@ -27,6 +28,9 @@ use crate::config::NodeConfig;
 use crate::runtime::hollow::{HollowOptions, HollowRuntime};
 use crate::runtime::{PodRuntime, wire};
 use crate::testing::FakeServer;
+
+/// Shorter than the agent's periodic tasks of once a minute, which would hide a missed event.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// The system environment, with clocks that a test can step and counters for sleeps and volume
 /// refreshes.
@@ -172,17 +176,18 @@ impl Fixture {
     }
 
     async fn wait_until(&self, description: &str, condition: impl Fn(&FakeServer) -> bool) {
-        for _ in 0..1_000 {
-            if condition(&self.server) {
-                return;
+        let start = tokio::time::Instant::now();
+        until(description, || {
+            if start.elapsed() > SYNC_TIMEOUT {
+                let state = self.server.state();
+                panic!(
+                    "timed out waiting until {description}\n{:#?}\n{:#?}",
+                    state.pods, state.events
+                );
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        let state = self.server.state();
-        panic!(
-            "timed out waiting until {description}\n{:#?}\n{:#?}",
-            state.pods, state.events
-        );
+            condition(&self.server)
+        })
+        .await;
     }
 
     async fn running_containers(&self) -> Vec<String> {
@@ -324,18 +329,16 @@ async fn restarted_agent_adopts_pods_and_terminates_orphans() {
     assert_eq!(before.len(), 2, "pods outlive the agent");
     fixture.server.update_state(|s| _ = s.pods.remove("goes"));
     fixture.start();
-    for _ in 0..500 {
-        if fixture.running_containers().await.len() == 1 {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("the orphan is terminated", async || {
+        fixture.running_containers().await.len() == 1
+    })
+    .await;
     let after = fixture.running_containers().await;
     assert!(
         after.len() == 1 && before.contains(&after[0]),
         "the same container keeps running: {before:?} {after:?}"
     );
-    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    let_time_pass(Duration::from_millis(1_500)).await;
     assert_eq!(fixture.running_containers().await, after);
     assert_eq!(
         fixture.server.state().pods["stays"]["status"]["containerStatuses"][0]["restartCount"],
@@ -355,7 +358,7 @@ async fn runtime_outage_does_not_change_pod_status() {
     let status_count = fixture.server.state().statuses["old"].len();
     fixture.runtime.interrupt(i64::MAX);
     fixture.add_pod("new", single_container_spec("x:1"), json!({}));
-    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    let_time_pass(Duration::from_millis(2_500)).await;
     assert_eq!(
         fixture.server.state().statuses["old"].len(),
         status_count,
@@ -390,7 +393,7 @@ async fn sync_loop_does_not_spin_while_the_runtime_is_down() {
         .await;
     fixture.runtime.interrupt(i64::MAX);
     let before = fixture.env.sleeps.load(Ordering::Relaxed);
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    let_time_pass(Duration::from_secs(4)).await;
     let sleeps = fixture.env.sleeps.load(Ordering::Relaxed) - before;
     assert!(sleeps < 400, "the agent slept {sleeps} times in 4 s");
     fixture.runtime.interrupt(0);

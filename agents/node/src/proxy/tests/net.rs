@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::proxy::Update;
+use kontiki_wait::blocking::until_ok;
 use nix::sched::{CloneFlags, unshare};
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -170,13 +171,10 @@ impl TestNetwork {
 /// Probes `address` until the responses equal `expected`, because the agent applies changes
 /// asynchronously.
 pub(super) fn wait_for_responses(netns: &Netns, address: &str, expected: &BTreeSet<String>) {
-    for _ in 0..250 {
-        if netns.probe(address, 8) == *expected {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    assert_eq!(netns.probe(address, 8), *expected, "{address}");
+    until_ok(&format!("{address} responds with {expected:?}"), || {
+        let responses = netns.probe(address, 8);
+        (responses == *expected).then_some(()).ok_or(responses)
+    });
 }
 
 pub(super) fn responses<const N: usize>(texts: [&str; N]) -> BTreeSet<String> {

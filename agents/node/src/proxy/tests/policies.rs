@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::feed::{PodInfo, Publisher, Replica, TopicChange, apply_policy_record};
 use kontiki_model::proxy::Policies;
+use kontiki_wait::TIMEOUT;
 use serde_json::{Value, json};
 
 use super::net::{Netns, TestNetwork, responses};
@@ -271,9 +271,7 @@ fn policy_rules_follow_added_and_removed_pods() {
     );
     let server = two.run(|| UdpSocket::bind("0.0.0.0:5353").unwrap());
     let requester = one.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
-    requester
-        .set_read_timeout(Some(Duration::from_secs(2)))
-        .unwrap();
+    requester.set_read_timeout(Some(TIMEOUT)).unwrap();
     requester.send_to(b"?", "10.244.1.3:5353").unwrap();
     let (_, client) = server.recv_from(&mut [0]).unwrap();
     server.send_to(b"!", client).unwrap();

@@ -14,6 +14,8 @@ use kontiki_client::api::Client;
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::proxy::{NodeNetwork, Proxy};
 use kontiki_proto::env::SystemEnv;
+use kontiki_wait::TIMEOUT;
+use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -295,9 +297,7 @@ fn active_udp_flow_moves_off_a_removed_endpoint() {
     }
     let client = net.node.run(|| {
         let socket = UdpSocket::bind("10.240.0.11:0").unwrap();
-        socket
-            .set_read_timeout(Some(Duration::from_secs(2)))
-            .unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket
     });
     let request = || {
@@ -555,12 +555,8 @@ fn agent_protects_cluster_ports_warns_about_host_ports_and_serves_healthz() {
             .iter()
             .any(|event| event.contains(reason))
     };
-    for attempt in 0.. {
-        if has_event("PortReserved") && has_event("HostPortShadowed") {
-            break;
-        }
-        assert!(attempt < 1_500, "{:?}", server.state().events);
-        std::thread::sleep(Duration::from_millis(20));
+    for reason in ["PortReserved", "HostPortShadowed"] {
+        eventually(reason, || has_event(reason));
     }
     let health = http_get(&net.outside, "10.240.0.11:10256", "/healthz");
     assert!(

@@ -1,6 +1,7 @@
 //! Tests of the agent's choice of a server, and of an agent that the servers refuse.
 
 use kontiki_model::failover;
+use kontiki_wait::eventually;
 
 use super::*;
 
@@ -8,13 +9,10 @@ use super::*;
 async fn refused_agent_runs_no_pods_until_it_is_accepted() {
     let fixture = Fixture::new().await;
     let wait_for_containers = async |count: usize| {
-        let wait = async {
-            while fixture.running_containers().await.len() != count {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        let waited = tokio::time::timeout(Duration::from_secs(20), wait).await;
-        waited.unwrap_or_else(|_| panic!("the node never ran {count} containers"));
+        eventually(&format!("the node runs {count} containers"), async || {
+            fixture.running_containers().await.len() == count
+        })
+        .await;
     };
     fixture.add_pod("web", single_container_spec("x:1"), json!({}));
     wait_for_containers(1).await;

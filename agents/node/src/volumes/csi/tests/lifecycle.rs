@@ -6,6 +6,7 @@ use std::time::Duration;
 use kontiki_base::BoxFuture;
 use kontiki_base::env::{Env, MonoTime, Task, WallMs};
 use kontiki_model::attachment::attachment_name;
+use kontiki_wait::eventually;
 use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
@@ -141,14 +142,10 @@ impl Fixture {
             is_synced: &tokio::sync::watch::Sender::new(false),
             events: &NodeEventRecorder::start(self.client.clone(), &env, "n1"),
         };
-        let wait = async {
-            while !is_done() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
+
         tokio::select! {
             () = Box::pin(run_csi_tasks(&ctx)) => panic!("the tasks returned"),
-            result = tokio::time::timeout(Duration::from_secs(60), wait) => result.expect(what),
+            () = eventually(what, async || is_done()) => {}
         }
     }
 
@@ -509,7 +506,7 @@ async fn volume_is_staged_again_after_its_fuse_daemon_has_crashed() {
         .write(true)
         .open("/dev/fuse")
     else {
-        return;
+        return kontiki_skip::skip("needs FUSE");
     };
     let f = Fixture::new().await;
     f.prepare(&pod("p")).await.unwrap();

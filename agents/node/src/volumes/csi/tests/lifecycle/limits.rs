@@ -1,5 +1,7 @@
 //! Tests of drivers whose volume limit changes.
 
+use kontiki_wait::until;
+
 use super::*;
 use crate::NodeAgent;
 use crate::config::NodeConfig;
@@ -89,13 +91,7 @@ async fn pod_fails_when_its_node_stays_exhausted() {
         env,
     };
     let status = || f.server.state().pods["p"]["status"].clone();
-    let failed = async {
-        while status()["phase"] != "Failed" {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    let agent = Box::pin(NodeAgent::run(config, failed));
-    let result = tokio::time::timeout(Duration::from_secs(60), agent).await;
-    result.expect("the pod fails").unwrap();
+    let failed = until("the pod fails", || status()["phase"] == "Failed");
+    Box::pin(NodeAgent::run(config, failed)).await.unwrap();
     assert_eq!(status()["reason"], "VolumeAttachmentLimitExceeded");
 }
