@@ -30,7 +30,6 @@ pub mod catalogue;
 pub mod check;
 pub mod cli;
 pub mod history;
-mod kubeconfig;
 pub mod load;
 mod manifests;
 pub mod measure;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Subcommand;
 use kontiki_cluster::client::machines::connect;
-use kontiki_cluster::client::rest::KubeArgs;
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_cluster::pki::rotation_step::{RotationPhase, RotationStep};
 use kontiki_proto::machine as pb;
 

@@ -2,9 +2,10 @@
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
+use kontiki_client::kube::{Method, StatusError};
 use kontiki_cluster::cli::{OutputArgs, format_table};
 use kontiki_cluster::client::machines::{connect, list_machines};
-use kontiki_cluster::client::rest::{ApiError, KubeArgs, Method};
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_cluster::pki::certificate::format_time;
 use kontiki_cluster::pki::token::Role;
 use kontiki_proto::machine as pb;
@@ -117,7 +118,7 @@ async fn remove_machine(name: &str, kube: &KubeArgs) -> Result<()> {
                 )
                 .await
             && error
-                .downcast_ref::<ApiError>()
+                .downcast_ref::<StatusError>()
                 .is_none_or(|api_error| api_error.code != 404)
         {
             return Err(error).with_context(|| {

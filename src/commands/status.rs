@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_client::kube::StatusError;
 use kontiki_cluster::cli::{OutputArgs, format_table, json_alias, print_json};
-use kontiki_cluster::client::rest::ApiError;
 use kontiki_server::memory::MEMORY_CONSUMERS;
 use kontiki_server::status::report;
 use kontiki_server::status::report::{Member, Node, Problem, StatusReport};
@@ -31,7 +31,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<()> {
         .get(report::STATUS_PATH)
         .await
         .map_err(|error| match error.downcast_ref() {
-            Some(ApiError { code: 404, .. }) => error.context(
+            Some(StatusError { code: 404, .. }) => error.context(
                 "the server has no status endpoint: it is not Kontiki, or is an older version",
             ),
             _ => error,

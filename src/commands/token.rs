@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use clap::Subcommand;
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::machines::connect;
-use kontiki_cluster::client::rest::KubeArgs;
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_cluster::config::machine::parse_lifetime;
 use kontiki_cluster::host::address::host_port;
 use kontiki_cluster::pki::token::{JoinToken, Role};

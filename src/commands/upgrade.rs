@@ -5,7 +5,7 @@ use clap::Subcommand;
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::etcd::Credentials;
 use kontiki_cluster::client::machines::list_machines;
-use kontiki_cluster::client::rest::KubeArgs;
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_cluster::lifecycle::upgrade;
 use serde_json::json;
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use kontiki_cluster::client::rest::{ApiError, KubeArgs, KubeClient, Method};
+use kontiki_client::kube::{KubeClient, Method, StatusError};
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_experiment::crd;
 use kontiki_experiment::fault::{self, Injector};
 use kontiki_experiment::status::{Phase, Run};
@@ -171,8 +172,8 @@ pub(super) async fn run(args: &InjectArgs) -> Result<CommandResult> {
     client
         .get(&format!("/apis/{}/{}", crd::GROUP, crd::VERSION))
         .await
-        .map_err(|error| match error.downcast_ref::<ApiError>() {
-            Some(ApiError { code: 404, .. }) => anyhow::anyhow!(
+        .map_err(|error| match error.downcast_ref::<StatusError>() {
+            Some(StatusError { code: 404, .. }) => anyhow::anyhow!(
                 "this cluster does not run experiments; start its servers and agents with \
                  --enable-experiments"
             ),
@@ -202,7 +203,7 @@ async fn follow(client: &KubeClient, path: &str) -> Result<CommandResult> {
             // The run continues through an election.
             Err(error)
                 if error
-                    .downcast_ref::<ApiError>()
+                    .downcast_ref::<StatusError>()
                     .is_some_and(|e| e.code >= 429) =>
             {
                 continue;

@@ -90,7 +90,7 @@ impl DeploymentWorkload {
     ///
     /// # Errors
     /// Fails if the API server rejects the request or does not respond.
-    pub async fn create_fenced_stateful_set(&mut self) -> Result<()> {
+    pub async fn create_fenced_stateful_set(&self) -> Result<()> {
         let mut set = workload_manifest("StatefulSet", "fenced", &self.namespace, 3);
         set["spec"]["podManagementPolicy"] = json!("Parallel");
         set["spec"]["template"]["metadata"]["annotations"][kontiki_control::failover::ANNOTATION] =
@@ -111,7 +111,7 @@ impl DeploymentWorkload {
     ///
     /// # Errors
     /// Fails if the API server does not respond.
-    pub async fn ready_replicas(&mut self) -> Result<u32> {
+    pub async fn ready_replicas(&self) -> Result<u32> {
         let key = ObjectKey::new(&self.namespace, DEPLOYMENT_NAME);
         let deployment: Value = self.client.get(Kind::Deployment, &key).await?.parse()?;
         Ok(deployment["status"]["readyReplicas"]
@@ -124,7 +124,7 @@ impl DeploymentWorkload {
     ///
     /// # Errors
     /// Fails if the API server does not respond.
-    pub async fn ready_pods(&mut self) -> Result<Vec<String>> {
+    pub async fn ready_pods(&self) -> Result<Vec<String>> {
         Ok(self
             .ready_pods_with_nodes()
             .await?
@@ -137,7 +137,7 @@ impl DeploymentWorkload {
     ///
     /// # Errors
     /// Fails if the API server does not respond.
-    pub async fn ready_pods_on_node(&mut self, node: &str) -> Result<Vec<String>> {
+    pub async fn ready_pods_on_node(&self, node: &str) -> Result<Vec<String>> {
         Ok(self
             .ready_pods_with_nodes()
             .await?
@@ -147,7 +147,7 @@ impl DeploymentWorkload {
             .collect())
     }
 
-    async fn ready_pods_with_nodes(&mut self) -> Result<Vec<(String, String)>> {
+    async fn ready_pods_with_nodes(&self) -> Result<Vec<(String, String)>> {
         let scope = Scope {
             namespace: self.namespace.clone(),
             label_selector: format!("app={DEPLOYMENT_NAME}"),
@@ -175,7 +175,7 @@ impl DeploymentWorkload {
 
     /// Deletes up to `count` ready pods, so that the controllers have to replace them. Failed
     /// deletions are not retried. Returns the number of deleted pods.
-    pub async fn delete_pods(&mut self, count: usize) -> usize {
+    pub async fn delete_pods(&self, count: usize) -> usize {
         let Ok(names) = self.ready_pods().await else {
             return 0;
         };
@@ -192,11 +192,7 @@ impl DeploymentWorkload {
     ///
     /// # Errors
     /// Fails if the replicas are not ready within `timeout`.
-    pub async fn wait_until_available(
-        &mut self,
-        env: &dyn Env,
-        timeout: Duration,
-    ) -> Result<Duration> {
+    pub async fn wait_until_available(&self, env: &dyn Env, timeout: Duration) -> Result<Duration> {
         let start = env.now_mono();
         loop {
             let last_state = match (self.ready_replicas().await, self.ready_pods().await) {

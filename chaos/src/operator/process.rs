@@ -22,7 +22,7 @@ use tokio::process::{Child, Command};
 
 use super::scenario::{Scenario, ServiceAccount};
 use crate::check::kube::str_at;
-use crate::{kubeconfig, manifests};
+use crate::manifests;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -307,5 +307,10 @@ fn render_kubeconfig(cluster: &EphemeralCluster, account: &ServiceAccount, token
     let ca = base64::engine::general_purpose::STANDARD.encode(&cluster.ca_pem);
     let server =
         json!({"server": format!("https://{}", cluster.api), "certificate-authority-data": ca});
-    kubeconfig::render(&server, &json!({"token": token}), &account.namespace)
+    kontiki_client::kubeconfig::render(
+        "chaos",
+        &server,
+        &json!({"token": token}),
+        &account.namespace,
+    )
 }

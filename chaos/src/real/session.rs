@@ -422,7 +422,7 @@ async fn create_workloads(
     let Some(deployment) = plan.workload.deployment else {
         return Ok(None);
     };
-    let mut pods = create_deployment(cluster, run, deployment.replicas).await?;
+    let pods = create_deployment(cluster, run, deployment.replicas).await?;
     let elapsed = pods
         .wait_until_available(run.env.as_ref(), STARTUP_TIMEOUT)
         .await
@@ -555,7 +555,7 @@ async fn wait_for_convergence(
             );
         }
     }
-    if let Some(mut pods) = pods {
+    if let Some(pods) = pods {
         pods.wait_until_available(run.env.as_ref(), CONVERGENCE_TIMEOUT)
             .await?;
     }

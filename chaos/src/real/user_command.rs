@@ -16,7 +16,6 @@ use super::cluster::credentials::Listener;
 use super::cluster::{LocalCluster, free_address};
 use super::progress;
 use super::system::run_scope::RUN_ID_ENV_VAR;
-use crate::kubeconfig;
 use crate::load::dial::TlsCredentials;
 
 /// What a command needs to reach the cluster.
@@ -111,5 +110,5 @@ fn render_kubeconfig(load_balancer: SocketAddr, admin: &TlsCredentials) -> Strin
     let cluster =
         json!({"server": format!("https://{load_balancer}"), "certificate-authority": ca});
     let user = json!({"client-certificate": cert, "client-key": key});
-    kubeconfig::render(&cluster, &user, "default")
+    kontiki_client::kubeconfig::render("chaos", &cluster, &user, "default")
 }

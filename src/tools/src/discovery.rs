@@ -1,7 +1,7 @@
 //! The resource types that a cluster serves.
 
 use anyhow::{Result, bail};
-use kontiki_cluster::client::rest::KubeClient;
+use kontiki_client::kube::KubeClient;
 use kontiki_proto::api;
 use kontiki_proto::api::discovery_client::DiscoveryClient;
 use tonic::Code;

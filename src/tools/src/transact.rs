@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use kontiki_base::env::Env as _;
-use kontiki_cluster::client::rest::KubeClient;
+use kontiki_client::kube::KubeClient;
 use kontiki_proto::api;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::env::SystemEnv;

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 
 use super::bucket::BUCKET_NAME;
 use super::{Dependencies, resolver};
-use crate::kubeconfig;
 use crate::plan::Plan;
 use crate::plan::fault::{Dependency, Setting};
 
@@ -44,7 +43,8 @@ impl Dependencies {
         resolver::write_resolver_files(&self.dir)?;
         if let Some(mock) = self.mocks.get(&Dependency::AuditWebhook) {
             let cluster = json!({"server": mock.url, "certificate-authority": self.ca_file()});
-            let config = kubeconfig::render(&cluster, &json!({}), "default");
+            let config =
+                kontiki_client::kubeconfig::render("chaos", &cluster, &json!({}), "default");
             write(AUDIT_WEBHOOK_FILE, config)?;
         }
         let key = json!({"name": "chaos", "secret": format!("{}=", "A".repeat(43))});

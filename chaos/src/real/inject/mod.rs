@@ -486,7 +486,7 @@ impl Injector {
     /// Deletes some pods with every fault, so that the controllers have work to do during it.
     async fn delete_some_pods(&self) {
         let pods = self.pods.lock().clone();
-        let Some((mut pods, deployment)) = pods
+        let Some((pods, deployment)) = pods
             .zip(self.plan.workload.deployment)
             .filter(|_| !self.plan.workload.failover)
         else {

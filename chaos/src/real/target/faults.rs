@@ -108,7 +108,7 @@ impl ExternalInjector<'_> {
     }
 
     async fn delete_pods(&self) -> Result<String> {
-        let mut pods = self.pods.clone();
+        let pods = &self.pods;
         let before = pods.ready_pods().await?;
         let deleted = pods.delete_pods(2).await;
         if deleted == 0 {
@@ -158,7 +158,6 @@ impl ExternalInjector<'_> {
             .map(|(cordoned, _)| cordoned);
         let own_pods = self
             .pods
-            .clone()
             .ready_pods_on_node(&node)
             .await
             .unwrap_or_default();

@@ -171,8 +171,7 @@ async fn run_workload(
         load,
         recorder,
     });
-    let mut pods =
-        DeploymentWorkload::create_with(cluster.client.clone(), namespace, REPLICAS).await?;
+    let pods = DeploymentWorkload::create_with(cluster.client.clone(), namespace, REPLICAS).await?;
     let elapsed = pods
         .wait_until_available(env.as_ref(), CONVERGENCE_TIMEOUT)
         .await

@@ -10,9 +10,8 @@ use anyhow::Context as _;
 use anyhow::Result;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kontiki_cluster::client::kubeconfig_edit::find_entry;
-use kontiki_cluster::client::kubeconfig_edit::read;
-use kontiki_cluster::client::kubeconfig_edit::upsert_entry;
+use kontiki_client::kubeconfig::{find_entry, read, set_context, upsert_entry};
+use kontiki_cluster::client::select::DEFAULT_CONTEXT;
 use kontiki_cluster::host::files::write_private;
 use kontiki_cluster::pki::leaf::CertFiles;
 use kontiki_cluster::pki::local_ca::LocalCa;
@@ -20,8 +19,6 @@ use serde_json::Value;
 use serde_json::json;
 use std::fs;
 use std::path::Path;
-
-pub const DEFAULT_CONTEXT: &str = "kontiki";
 
 /// The name of the admin user in the file, and a fallback for when another user already has that
 /// name.
@@ -74,9 +71,6 @@ pub(crate) fn is_current_context(layout: &Layout) -> bool {
 
 /// Adds our clusters, a context for each, and our user to `config`.
 fn merge(mut config: Value, clusters: &[(String, Value)], user: &Value) -> Value {
-    if config.is_null() {
-        config = json!({ "apiVersion": "v1", "kind": "Config" });
-    }
     let is_available = |name: &&str| {
         find_entry(&config, "users", name).is_none_or(|existing| existing["user"] == *user)
     };
@@ -86,21 +80,7 @@ fn merge(mut config: Value, clusters: &[(String, Value)], user: &Value) -> Value
         .unwrap_or(ADMIN_USER_NAMES[1]);
     upsert_entry(&mut config, "users", json!({ "name": admin, "user": user }));
     for (name, cluster) in clusters {
-        upsert_entry(
-            &mut config,
-            "clusters",
-            json!({ "name": name, "cluster": cluster }),
-        );
-        // Keep the context's other fields, such as a namespace that the user has set.
-        let mut context = find_entry(&config, "contexts", name)
-            .map_or_else(|| json!({}), |existing| existing["context"].clone());
-        context["cluster"] = json!(name);
-        context["user"] = json!(admin);
-        upsert_entry(
-            &mut config,
-            "contexts",
-            json!({ "name": name, "context": context }),
-        );
+        set_context(&mut config, name, cluster, admin);
     }
     let current = config["current-context"].as_str().unwrap_or_default();
     if find_entry(&config, "contexts", current).is_none() {

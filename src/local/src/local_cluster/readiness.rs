@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
+use kontiki_cluster::client::select::DEFAULT_CONTEXT;
 use kontiki_control::cluster_network::Backend;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::resources_server::SERVICE_NAME;
@@ -15,7 +16,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::kubeconfig::{self, DEFAULT_CONTEXT};
+use super::kubeconfig;
 use super::layout::{Layout, State};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);

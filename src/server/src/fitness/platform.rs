@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use kontiki_base::BoxFuture;
 use kontiki_client::ApiConfig;
-use kontiki_cluster::client::rest::https_client;
+use kontiki_client::connector::https_client;
 use kontiki_cluster::host::address::host_port;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dial::DialOptions;

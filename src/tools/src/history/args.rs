@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::Args;
-use kontiki_cluster::client::rest::KubeArgs;
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_cluster::moment::Moment;
 
 use super::client::{HistoryClient, Range};

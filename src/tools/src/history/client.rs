@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use jiff::Timestamp;
-use kontiki_cluster::client::rest::{ApiError, KubeArgs, KubeClient, Method, error_for_status};
+use kontiki_client::kube::{KubeClient, Method, StatusError, error_for_status};
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_proto::api;
 use kontiki_registry::json::{list_at, str_at};
 use serde::{Deserialize, Serialize};
@@ -98,7 +99,7 @@ pub(super) struct HistoryClient {
 
 /// Returns the HTTP status code of a failed request, if a server responded.
 pub(super) fn status_code(error: &anyhow::Error) -> Option<u16> {
-    error.downcast_ref::<ApiError>().map(|error| error.code)
+    error.downcast_ref::<StatusError>().map(|error| error.code)
 }
 
 impl HistoryClient {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use kontiki_cluster::client::kubeconfig_edit::{find_entry, read, upsert_entry};
+use kontiki_client::kubeconfig::{read, set_context, upsert_entry};
 use kontiki_cluster::host::address::{host_port, hostname, server_url};
 use kontiki_cluster::host::files::write_private;
 use kontiki_cluster::host::paths::home_dir;
@@ -143,25 +143,9 @@ fn add_contexts(config: &mut Value, context: &str, profile: &Profile, dir: &Path
         .into_iter()
         .chain(per_server)
     {
-        upsert_entry(
-            config,
-            "clusters",
-            json!({"name": name, "cluster": {"server": url, "certificate-authority": ca}}),
-        );
-        if find_entry(config, "contexts", &name).is_none() {
-            upsert_entry(
-                config,
-                "contexts",
-                json!({"name": name, "context": {"cluster": name, "user": context}}),
-            );
-        }
+        let cluster = json!({"server": url, "certificate-authority": ca});
+        set_context(config, &name, &cluster, context);
     }
-    for (field, value) in [
-        ("apiVersion", "v1"),
-        ("kind", "Config"),
-        ("current-context", context),
-    ] {
-        config[field] = value.into();
-    }
+    config["current-context"] = context.into();
     Ok(())
 }

@@ -2,7 +2,8 @@
 
 use anyhow::{Result, ensure};
 use futures::future::{join, join_all, select_ok};
-use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
+use kontiki_client::kube::{KubeClient, Method};
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_registry::json::{list_at, str_at};
 use kontiki_server::status::report::STATUS_PATH;
 use serde_json::Value;

@@ -25,7 +25,7 @@ use futures::future::join;
 use indicatif::ProgressBar;
 use jiff::Timestamp;
 use kontiki_base::env::Env as _;
-use kontiki_cluster::client::rest::KubeArgs;
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_proto::env::{SystemEnv, watch_termination};
 use tokio::time::Instant;
 

@@ -3,8 +3,9 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_client::kube::{KubeClient, Method, StatusError};
 use kontiki_cluster::cli::OutputArgs;
-use kontiki_cluster::client::rest::{ApiError, KubeArgs, KubeClient, Method};
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_registry::authz::{Target, User};
 use kontiki_registry::json::{list_at, str_at};
 use kontiki_registry::rbac::advice::{self, RbacObjects};
@@ -175,7 +176,7 @@ async fn advise(
     }
     let details = match list_rbac(kube).await {
         Ok(roles) => roles.advise(user, verb, target),
-        Err(error) if matches!(error.downcast_ref(), Some(ApiError { code: 403, .. })) => {
+        Err(error) if matches!(error.downcast_ref(), Some(StatusError { code: 403, .. })) => {
             "You are not allowed to list all roles and bindings. For details, ask an \
              administrator to run this command with --as and --as-group."
                 .into()

@@ -9,8 +9,9 @@ use clap::Args;
 use indicatif::ProgressBar;
 use kontiki_base::env::Env as _;
 use kontiki_base::object::ObjectKey;
+use kontiki_client::kube::{KubeClient, StatusError};
 use kontiki_cluster::cli::{OutputArgs, write_out_alias};
-use kontiki_cluster::client::rest::{ApiError, KubeArgs, KubeClient};
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_control::cluster_state::Change;
 use kontiki_control::scheduler::diagnosis::{Diagnosis, REQUIRED_KINDS, diagnose};
 use kontiki_control::{ClusterState, Kind};
@@ -111,7 +112,7 @@ async fn load_cluster_state(kube: &KubeClient) -> Result<ClusterState> {
         let error = list
             .as_ref()
             .err()
-            .and_then(|e| e.downcast_ref::<ApiError>());
+            .and_then(|e| e.downcast_ref::<StatusError>());
         // A server of an earlier version does not serve this kind.
         if kind == Kind::DeviceTaintRule && error.is_some_and(|error| error.code == 404) {
             continue;

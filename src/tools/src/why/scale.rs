@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_client::kube::{KubeClient, Method};
 use kontiki_cluster::cli::OutputArgs;
-use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_control::autoscale::hpa::{Entry, Journal};
 use serde_json::{Value, json};
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
-use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
+use kontiki_client::kube::{KubeClient, Method};
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_control::quantity;
 use kontiki_local::local_cluster::layout::Layout;
 use kontiki_local::local_cluster::readiness::is_ready;

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum as _};
 use indicatif::ProgressBar;
+use kontiki_client::kube::{KubeClient, Method};
 use kontiki_cluster::cli::OutputArgs;
-use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_machinery::duration_flags::parse_interval;
 use serde_json::{Value, json};
 

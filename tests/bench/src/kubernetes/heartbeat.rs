@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result};
 use futures::SinkExt as _;
 use futures::channel::mpsc;
-use kontiki_cluster::client::rest::{KubeClient, Method};
+use kontiki_client::kube::{KubeClient, Method};
 use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::server_message::Message as Down;

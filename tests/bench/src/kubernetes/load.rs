@@ -6,8 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki_cluster::client::rest;
-use kontiki_cluster::client::rest::{ApiError, KubeClient, Method};
+use kontiki_client::kube::{KubeClient, Method, StatusError, error_for_status};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -331,7 +330,7 @@ impl PodLoad<'_> {
         accept: &str,
         body: &Value,
     ) -> Result<reqwest::Response> {
-        rest::error_for_status(
+        error_for_status(
             self.kube
                 .request(method, &format!("{}{suffix}", self.path()), accept, body)
                 .await?,
@@ -351,7 +350,9 @@ impl PodLoad<'_> {
         };
         let list = async |_| loop {
             match lister.timed_request(Workload::List, 0).await {
-                Err(error) if !matches!(error.downcast_ref(), Some(ApiError { code: 429, .. })) => {
+                Err(error)
+                    if !matches!(error.downcast_ref(), Some(StatusError { code: 429, .. })) =>
+                {
                     return Err::<(), _>(error);
                 }
                 _ => {}

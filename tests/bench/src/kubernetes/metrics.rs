@@ -1,7 +1,7 @@
 //! Reads a server's `/metrics`.
 
 use anyhow::{Context as _, Result};
-use kontiki_cluster::client::rest::{self, KubeClient, Method};
+use kontiki_client::kube::{KubeClient, Method, error_for_status};
 use serde_json::Value;
 
 use crate::process::procfs::ProcessUsage;
@@ -9,10 +9,7 @@ use crate::process::procfs::ProcessUsage;
 /// Reads the values of metrics without labels from a server's `/metrics`.
 async fn read_metrics<const N: usize>(kube: &KubeClient, names: [&str; N]) -> Result<[f64; N]> {
     let response = kube.request(Method::GET, "/metrics", "text/plain", &Value::Null);
-    let text = rest::error_for_status(response.await?)
-        .await?
-        .text()
-        .await?;
+    let text = error_for_status(response.await?).await?.text().await?;
     let mut values = [0.0; N];
     for (value, name) in values.iter_mut().zip(names) {
         *value = text

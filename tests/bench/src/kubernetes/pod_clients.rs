@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::{Buf as _, Bytes, BytesMut};
 use k8s_openapi::api::core::v1 as json;
 use kontiki_base::object::Gvk;
-use kontiki_cluster::client::rest::Method;
+use kontiki_client::kube::Method;
 use kontiki_registry::protobuf;
 use prost::Message as _;
 use serde_json::Value;

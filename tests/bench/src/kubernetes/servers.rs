@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kontiki_cluster::client::rest::{KubeClient, Method};
+use kontiki_client::kube::{KubeClient, Method};
 use kontiki_cluster::host::files::read_file;
 use kontiki_cluster::pki::leaf::CertFiles;
 use kontiki_cluster::pki::local_ca::LocalCa;
@@ -322,16 +322,10 @@ impl Servers {
 
     fn write_kubeconfig(&self, url: &str) -> Result<PathBuf> {
         let user = json!({"client-certificate": self.files.cert, "client-key": self.files.key});
-        let kubeconfig = json!({
-            "apiVersion": "v1",
-            "kind": "Config",
-            "clusters": [{"name": "bench", "cluster": {"server": url, "certificate-authority": self.ca}}],
-            "users": [{"name": "bench", "user": user}],
-            "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "bench"}}],
-            "current-context": "bench",
-        });
+        let cluster = json!({"server": url, "certificate-authority": self.ca});
+        let text = kontiki_client::kubeconfig::render("bench", &cluster, &user, "default");
         let path = self.dir.path().join("kubeconfig");
-        std::fs::write(&path, kubeconfig.to_string()).context("cannot write the kubeconfig")?;
+        std::fs::write(&path, text).context("cannot write the kubeconfig")?;
         Ok(path)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
-use kontiki_cluster::client::rest::{ApiError, KubeClient, Method};
+use kontiki_client::kube::{KubeClient, Method, StatusError};
 use serde_json::json;
 
 use super::load::{FLOOD_USERS, LoadArgs, PodLoad, Workload};
@@ -85,7 +85,7 @@ impl TargetServer {
             )
             .await
         {
-            Err(error) if !matches!(error.downcast_ref(), Some(ApiError { code: 409, .. })) => {
+            Err(error) if !matches!(error.downcast_ref(), Some(StatusError { code: 409, .. })) => {
                 Err(error)
             }
             _ => Ok(target),

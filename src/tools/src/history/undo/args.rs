@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use kontiki_cluster::client::rest::KubeArgs;
+use kontiki_cluster::client::select::KubeArgs;
 use kontiki_cluster::moment::Moment;
 use kontiki_machinery::duration_flags::parse_interval;
 

@@ -30,7 +30,7 @@ mod volumes;
 
 use anyhow::{Context as _, Result, bail, ensure};
 pub use args::UndoArgs;
-use kontiki_cluster::client::rest::Method;
+use kontiki_client::kube::Method;
 use serde_json::{Value, json};
 
 use self::steps::{

@@ -5,7 +5,7 @@ use std::fmt;
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki_cluster::client::rest::Method;
+use kontiki_client::kube::Method;
 use serde_json::{Value, json};
 
 use super::args::UndoArgs;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kontiki_cluster::client::rest::Method;
+use kontiki_client::kube::Method;
 use kontiki_registry::json::list_at;
 use serde_json::{Value, json};
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 use std::io::IsTerminal as _;
 
 use anyhow::{Result, bail, ensure};
-use kontiki_cluster::client::rest::Method;
+use kontiki_client::kube::Method;
 use serde_json::{Value, json};
 
 use super::args::UndoArgs;

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kontiki_cluster::client::rest::{KubeClient, Method, error_for_status};
+use kontiki_client::kube::{KubeClient, Method, error_for_status};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use kontiki_cluster::cli::{OutputArgs, json_alias};
-use kontiki_cluster::client::rest::KubeArgs;
+use kontiki_cluster::client::select::KubeArgs;
 use nix::sys::resource::{Resource, getrlimit};
 
 use super::node::POD_CIDR;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::{TryStreamExt as _, stream};
-use kontiki_cluster::client::rest::Method;
+use kontiki_client::kube::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use indicatif::ProgressBar;
-use kontiki_cluster::client::rest::KubeClient;
+use kontiki_client::kube::KubeClient;
 use serde::Serialize;
 use tokio::time::Instant;
 

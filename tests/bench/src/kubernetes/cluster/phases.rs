@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use k8s_openapi::jiff::Timestamp;
-use kontiki_cluster::client::rest::KubeClient;
+use kontiki_client::kube::KubeClient;
 use kontiki_machinery::duration_flags::parse_interval;
 use tokio::task::JoinSet;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::try_join_all;
-use kontiki_cluster::client::rest::{ApiError, Method};
+use kontiki_client::kube::{Method, StatusError};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -127,8 +127,8 @@ async fn create_until_stored(load: &Load, path: &str, object: &Value) -> Result<
             return Ok(());
         };
         match error.downcast_ref() {
-            Some(ApiError { code: 409, .. }) => return Ok(()),
-            Some(ApiError {
+            Some(StatusError { code: 409, .. }) => return Ok(()),
+            Some(StatusError {
                 code: 429 | 500.., ..
             })
             | None => sleep(RETRY_INTERVAL).await,

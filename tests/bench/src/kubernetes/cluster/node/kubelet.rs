@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use k8s_openapi::jiff::Timestamp;
-use kontiki_cluster::client::rest::{ApiError, KubeClient, Method, error_for_status};
+use kontiki_client::kube::{KubeClient, Method, StatusError, error_for_status};
 use kontiki_proto::node::PodStatus;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -156,7 +156,7 @@ async fn send_reports(kube: &KubeClient, pods: &mut NodePods<'_>) -> Result<()> 
     for report in pods.take_reports() {
         match send_report(kube, &report).await {
             Ok(()) => pods.acknowledge(&report),
-            Err(error) if matches!(error.downcast_ref(), Some(ApiError { code: 404, .. })) => {}
+            Err(error) if matches!(error.downcast_ref(), Some(StatusError { code: 404, .. })) => {}
             Err(error) => {
                 pods.retry(report);
                 outcome = Err(error);

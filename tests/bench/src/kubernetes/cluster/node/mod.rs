@@ -14,7 +14,7 @@ mod pods;
 use std::sync::Arc;
 
 use anyhow::Result;
-use kontiki_cluster::client::rest::KubeClient;
+use kontiki_client::kube::KubeClient;
 pub(super) use objects::POD_CIDR;
 use objects::SimulatedNode;
 

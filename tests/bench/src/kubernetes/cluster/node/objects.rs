@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
-use kontiki_cluster::client::rest::KubeClient;
+use kontiki_client::kube::KubeClient;
 use serde_json::{Value, json};
 
 use crate::kubernetes::cluster::tracker::Tracker;
