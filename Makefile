@@ -1,5 +1,5 @@
-# `up`, `check`, `test` and `dist` install what they need first: see .ci/prepare.
-.PHONY: up check test fix dist
+# Every target but `fix` installs what it needs first: see .ci/prepare.
+.PHONY: up check test fix dist release
 
 up: ## Builds Kontiki quickly, and starts a highly available cluster on this machine
 	@.ci/prepare up
@@ -10,16 +10,20 @@ up: ## Builds Kontiki quickly, and starts a highly available cluster on this mac
 
 check: ## Runs rustfmt, clippy and the quick tests
 	@.ci/prepare check
-	cargo verify check
+	cargo verify check $(STEPS)
 
 test: ## Runs rustfmt, clippy, all tests and two chaos plans
 	@.ci/prepare test
-	cargo verify
+	cargo verify test $(STEPS)
 
 fix: ## Formats the code and applies clippy's suggestions
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-dist: ## Builds the fully optimized static binary and its packages
+dist: ## Builds the fully optimized static binary and its packages. Takes PROFILE, ARCH and SIGNING_KEY
 	@.ci/prepare dist
-	.ci/dist $(PROFILE)
+	.ci/dist "$(PROFILE)" "$(ARCH)"
+
+release: ## Runs every slow check, builds all artifacts, and signs them with SIGNING_KEY. Resumes where it stopped
+	@.ci/prepare release
+	cargo verify release $(STEPS)

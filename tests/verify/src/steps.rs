@@ -1,0 +1,205 @@
+//! The steps of `make check`, `make test` and `make release`.
+//!
+//! A step builds the binaries that it runs, so it can run alone, and never tests a stale one.
+
+/// Commands for one shell, which has read `.ci/lib.sh` and exits at the first error.
+#[derive(Clone, Copy)]
+pub(crate) struct Step {
+    pub(crate) name: &'static str,
+    pub(crate) commands: &'static [&'static str],
+    pub(crate) always_runs: bool,
+}
+
+pub(crate) const fn step(name: &'static str, commands: &'static [&'static str]) -> Step {
+    Step {
+        name,
+        commands,
+        always_runs: false,
+    }
+}
+
+impl Step {
+    /// Marks a step whose result depends on more than the commit, so a resumed release repeats it.
+    pub(crate) const fn always(mut self) -> Self {
+        self.always_runs = true;
+        self
+    }
+}
+
+const ROOT: &str = "require_root";
+const BUILD: &str = "cargo build --locked --workspace --all-targets --quiet";
+/// After this command, `kontiki` is the optimized build, which is more than ten times faster.
+const OPTIMIZED: &str = "cargo build --locked --release --quiet; PATH=$target_dir/release:$PATH";
+
+const FORMAT: Step = step("format", &["cargo fmt --all --check"]);
+const LINTS: Step = step(
+    "lints",
+    &["cargo clippy --locked --workspace --all-targets --quiet -- -D warnings"],
+);
+
+/// Gives [`LINTS`] a head start with the CPU time that a step leaves idle. Nothing waits for this
+/// run, because it starves on a busy machine. `timeout` passes the signal on to the compilers.
+const LINT_WHILE_IDLE: &str = "timeout 1h nice -n 19 \
+    cargo clippy --locked --workspace --all-targets -- -D warnings &>/dev/null & \
+    trap 'kill %1 2>/dev/null || true' EXIT";
+
+#[rustfmt::skip]
+pub(crate) const CHECK: &[Step] = &[
+    FORMAT,
+    LINTS,
+    // The skipped modules start or simulate whole clusters.
+    step("unit-tests", &[
+        "cargo test --locked --quiet --no-fail-fast --lib --bins --workspace \
+         --exclude=kontiki-{chaos,features,local,tests} -- --skip=raft::tests::",
+        "cargo test --locked --quiet --no-fail-fast --lib \
+         --package=kontiki-{chaos,local,tests} -- --skip={sim,real,nodes::tests}::",
+    ]),
+    // The integration tests of these crates start no server.
+    step("pure-crates", &[
+        "cargo test --locked --quiet --no-fail-fast --test '*' \
+         --package=kontiki-{control,machinery,mvcc,registry}",
+    ]),
+    step("structure", &[
+        "cargo test --locked --quiet --package kontiki-tests --test it \
+         -- tidy:: import_cycles:: sleeps::",
+    ]),
+];
+
+#[rustfmt::skip]
+pub(crate) const TEST: &[Step] = &[
+    FORMAT,
+    step("dependencies", &[
+        "require cargo-deny",
+        "cargo deny --locked check bans licenses sources",
+    ]),
+    step("build", &[BUILD]),
+    step("chaos-real", &[
+        "((EUID == 0)) || skip 'the plans families and years need root'",
+        BUILD,
+        LINT_WHILE_IDLE,
+        r#""$target_dir/debug/kontiki" chaos real --plan families --by-flags"#,
+        r#""$target_dir/debug/kontiki" chaos real --plan years"#,
+    ]),
+    LINTS,
+    // The final status names the tests that are marked `#[ignore]`.
+    step("tests", &[
+        BUILD,
+        "cargo nextest run --locked --workspace --no-fail-fast --final-status-level skip",
+    ]),
+];
+
+pub(crate) const RELEASE: &[&[Step]] = &[PRECONDITIONS, TEST, UPGRADES, SLOW_CHECKS, ARTIFACTS];
+
+#[rustfmt::skip]
+const PRECONDITIONS: &[Step] = &[
+    step("version", &[".ci/release/check-version"]),
+    step("advisories", &[".ci/release/check-advisories"]).always(),
+    step("scripts", &["require shellcheck", "shellcheck $(git grep -lE '^#!|shell=bash' .ci)"]),
+    step("workflows", &["require actionlint", "actionlint"]),
+];
+
+/// One step for each released commit.
+#[rustfmt::skip]
+const UPGRADES: &[Step] = &[
+    // This version has no CSI volumes, which the other test needs.
+    step("upgrade-0.1.0", &[BUILD, ".ci/release/check-upgrade 83e6ec423666 rolling_upgrade"]),
+    step("upgrade-0.2.0", &[BUILD, ".ci/release/check-upgrade 577303595b4b"]),
+    step("upgrade-0.3.0", &[BUILD, ".ci/release/check-upgrade 7c51ebf3e95a"]),
+];
+
+#[rustfmt::skip]
+const SLOW_CHECKS: &[Step] = &[
+    // The tests that are marked `#[ignore = "release check: …"]`.
+    step("slow-tests", &[
+        BUILD,
+        "cargo nextest run --locked --workspace --profile long --run-ignored only \
+         -E 'test(/^(backups|dependencies|fitness|full_disk|identity|sdk::replicas)::/)' \
+         -E 'test(/^sim::(backup_tests|kube::scenario_tests)::/)'",
+    ]),
+    step("upstream-parity", &[
+        "[[ -v KONTIKI_KUBE_APISERVER ]] || skip 'KONTIKI_KUBE_APISERVER is not set'",
+        "cargo test --locked --package kontiki-apiserver --test it upstream_parity -- --ignored",
+    ]),
+    step("request-memory", &[
+        OPTIMIZED,
+        "cargo test --locked --release --package kontiki-apiserver --test memory \
+         -- --ignored --nocapture --test-threads=1",
+    ]),
+    // A failure that one build finds must be reproducible with the other. The output contains a
+    // hash of the entire run.
+    step("determinism", &[
+        BUILD,
+        OPTIMIZED,
+        "replay='chaos replay 5 --time 8s --nodes 3'",
+        r#"expected=$("$target_dir/debug/kontiki" $replay)"#,
+        r#"actual=$(kontiki $replay); diff <(echo "$expected") <(echo "$actual")"#,
+    ]),
+    // The seeds are fixed, so that the result depends on the change and not on luck.
+    step("sim-store", &[
+        OPTIMIZED,
+        "kontiki chaos sim --regress chaos/seeds --from 1 --seeds 200 --time 10s --out target",
+    ]),
+    step("sim-clusters", &[
+        OPTIMIZED,
+        "kontiki chaos sim --nodes 8 --from 1 --seeds 20 --time 10s --out target",
+    ]),
+    step("sim-node-death", &[
+        OPTIMIZED,
+        "kontiki chaos sim --plan node-death --from 1 --seeds 3 --out target",
+    ]),
+    step("sim-black-friday", &[OPTIMIZED, "kontiki chaos replay 0 --plan black-friday"]),
+    step("sim-long-running", &[OPTIMIZED, "kontiki chaos replay 0 --plan long-running"]),
+    step("real-tenants", &[ROOT, OPTIMIZED, "kontiki chaos real --plan tenants"]),
+    step("real-devices", &[ROOT, OPTIMIZED, "kontiki chaos real --plan devices"]),
+    step("real-dataplane", &[ROOT, OPTIMIZED, "kontiki chaos real --plan dataplane"]),
+    step("real-full-load", &[ROOT, OPTIMIZED, "kontiki chaos real --plan full-load"]),
+    step("debian-host", &[
+        ROOT,
+        "[[ $host_arch == x86_64 ]] || skip 'needs an x86-64 host'",
+        "require qemu-system-x86_64 mmdebstrap ssh",
+        BUILD,
+        OPTIMIZED,
+        "tests/verify/host/run",
+    ]),
+    step("fault-matrix", &[ROOT, OPTIMIZED, "kontiki chaos matrix --out target/chaos-matrix"]),
+    step("soak", &[ROOT, OPTIMIZED, "kontiki chaos real --plan soak --out target/chaos-soak"]),
+];
+
+#[rustfmt::skip]
+const ARTIFACTS: &[Step] = &[
+    step("binary-x86_64", &[
+        "binary=$(.ci/release/compile x86_64 dist)",
+        r#".ci/release/archive "$ARTIFACTS" x86_64 "$binary""#,
+    ]),
+    step("binary-aarch64", &[
+        "binary=$(.ci/release/compile aarch64 dist)",
+        r#".ci/release/archive "$ARTIFACTS" aarch64 "$binary""#,
+    ]),
+    step("packages-x86_64", &[r#".ci/release/packages "$ARTIFACTS" x86_64"#]),
+    step("packages-aarch64", &[r#".ci/release/packages "$ARTIFACTS" aarch64"#]),
+    step("clients", &[r#".ci/release/clients "$ARTIFACTS""#]),
+    step("check-install", &[r#".ci/release/check-install "$ARTIFACTS""#]),
+    step("check-image", &[r#".ci/release/check-image "$ARTIFACTS""#]),
+    step("check-aarch64", &[r#".ci/release/check-emulated "$ARTIFACTS" aarch64"#]),
+    step("sign", &[r#".ci/release/sign "$ARTIFACTS" "${SIGNING_KEY:-}""#]).always(),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_earlier_version_in_the_changelog_has_an_upgrade_step() {
+        let versions = include_str!("../../../CHANGELOG.md")
+            .lines()
+            .filter_map(|line| line.strip_prefix("## ")?.split(' ').next())
+            .filter(|version| version.starts_with(char::is_numeric));
+        for version in versions.filter(|version| *version != env!("CARGO_PKG_VERSION")) {
+            let name = format!("upgrade-{version}");
+            assert!(
+                UPGRADES.iter().any(|step| step.name == name),
+                "add the step {name}"
+            );
+        }
+    }
+}
