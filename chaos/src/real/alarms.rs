@@ -1,4 +1,5 @@
-//! Finds panics and unexplained exits of the processes of a run, for the check `panic`.
+//! Finds panics and unexplained exits of the processes of a run, for the check `panic`, and failed
+//! assertions, for the check `invariant`.
 
 use super::inject::Injector;
 use crate::history::{FaultOutcome, Nanos, Record};
@@ -63,6 +64,14 @@ pub(super) fn record_alarms(injector: &Injector, run: &RunContext) {
     }
     for host in injector.cluster.hosts() {
         let text = std::fs::read_to_string(&host.log).unwrap_or_default();
+        let is_violation =
+            |line: &&str| line.contains("invariant ") && line.contains(" violated at ");
+        for line in text.lines().filter(is_violation).take(3) {
+            run.recorder.record(Record::Alarm {
+                check: "invariant".into(),
+                detail: format!("{}: {line}", host.name),
+            });
+        }
         let with_message = text.lines().zip(text.lines().skip(1).chain([""]));
         let panics = with_message.filter(|(line, message)| {
             line.contains("panicked at")

@@ -314,10 +314,11 @@ fn test_mutant(
         result.untested = trial.inconclusive;
         if !trial.violations.is_empty() {
             result.seed = Some(seed);
+            // An assertion can fail in a run in which the mutant has no visible consequence.
             result.expected = trial
                 .violations
                 .keys()
-                .any(|rule| mutant.expected_checks.contains(&rule.as_str()));
+                .any(|rule| rule == "invariant" || mutant.expected_checks.contains(&rule.as_str()));
             result.seen = trial
                 .violations
                 .values()
