@@ -5,6 +5,7 @@ use std::sync::Arc;
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{DeleteReq, Kv, KvError, Op, PutReq, RangeReq, Txn};
+use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::config::StoreConfig;
 use kontiki_store::server::{Store, StoreHandle};
@@ -49,17 +50,11 @@ fn put(key: &str, value: Vec<u8>) -> Op {
     })
 }
 
-/// Generates pseudo-random bytes with `SplitMix64`.
-fn incompressible_bytes(mut seed: u64, len: usize) -> Vec<u8> {
+fn incompressible_bytes(seed: u64, len: usize) -> Vec<u8> {
+    let mut rng = SplitMix64(seed);
     let mut bytes = Vec::with_capacity(len);
     while bytes.len() < len {
-        seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (seed ^ (seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bytes.extend_from_slice(
-            &(z ^ (z >> 27))
-                .wrapping_mul(0x94d0_49bb_1331_11eb)
-                .to_le_bytes(),
-        );
+        bytes.extend_from_slice(&rng.next_u64().to_le_bytes());
     }
     bytes
 }
