@@ -3,7 +3,13 @@
 
 use std::borrow::Cow;
 
+use serde::Deserialize;
 use serde_json::{Map, Value};
+
+/// A key or other JSON string, which is borrowed from the input unless it has escapes.
+#[derive(Deserialize)]
+#[serde(transparent)]
+pub struct Key<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
 /// A static `Null` to borrow when a field or one of its parents is absent.
 pub static NULL: Value = Value::Null;

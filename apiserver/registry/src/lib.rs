@@ -42,8 +42,8 @@
 //! - [`structural`]: structural schemas of custom resources: pruning, defaulting, validation, and
 //!   checks of the schema in a CRD.
 //! - [`cel`]: evaluation of user-written CEL expressions.
-//! - [`schema`]: schemas of the built-in kinds, used for type checks, unknown field detection and
-//!   pruning.
+//! - [`schema`]: the generated schema of the built-in API, with type checks, unknown field
+//!   detection and pruning.
 //! - [`validation`], [`field`]: validation that several kinds share, and field errors.
 //! - `attributes`: the user and the target of a request.
 //! - [`json`], [`time`], [`quantity`]: JSON accessors, timestamps and resource quantities.

@@ -1,11 +1,12 @@
 //! Parses only some fields of a JSON object, which is several times faster than parsing all.
 
-use std::borrow::Cow;
 use std::fmt;
 
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
+
+use crate::json::Key;
 
 /// Selects a part of a JSON value. For a list, it selects that part of each item.
 #[derive(Clone, Copy, Debug)]
@@ -59,10 +60,6 @@ impl<'de> DeserializeSeed<'de> for Fields {
         }
     }
 }
-
-/// A key that is copied only if it has escapes.
-#[derive(Deserialize)]
-struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// Implements the visitor methods for scalars.
 macro_rules! visit_scalars {

@@ -1,4 +1,4 @@
-//! The [`Registry`] of served resource types. Built-in types come from `data/resources.tsv`; custom
+//! The [`Registry`] of served resource types. Built-in types come from `data/schema.txt`; custom
 //! resources are added and removed at run time.
 
 use std::collections::BTreeMap;
@@ -7,11 +7,8 @@ use std::sync::Arc;
 use kontiki_base::object::Gvk;
 
 use crate::resource_type::{Persistence, ResourceType, Subresource, VerbSet};
+use crate::schema::source::{self, Entry};
 use crate::strategy;
-
-/// One line per resource with its names, scope, verbs, subresources and storage key, as served by
-/// kube-apiserver 1.37.
-const RESOURCES_TSV: &str = include_str!("../data/resources.tsv");
 
 /// The order of groups in discovery (kube-aggregator priorities). Other groups follow, sorted by
 /// name.
@@ -72,10 +69,10 @@ impl Registry {
     /// Creates a registry of the built-in resource types.
     pub fn builtin() -> Self {
         let mut registry = Self::default();
-        for resource_type in parse_table(&["GA", "GA,virtual"]) {
+        for entry in source::entries("resource").filter(|entry| !entry.has("aggregated")) {
             registry
-                .add(resource_type)
-                .expect("resources.tsv contains no duplicate resource types");
+                .add(parse_resource(entry))
+                .expect("the schema contains no duplicate resource types");
         }
         registry
     }
@@ -210,73 +207,37 @@ pub fn version_rank(version: &str) -> (u8, u32, u32) {
 /// Returns the resource types of `metrics.k8s.io`. They are in no registry, because the aggregation
 /// layer serves them.
 pub fn metrics_resource_types() -> Vec<ResourceType> {
-    parse_table(&["aggregated"]).collect()
+    let entries = source::entries("resource").filter(|entry| entry.has("aggregated"));
+    entries.map(parse_resource).collect()
 }
 
-/// Parses the lines of `resources.tsv` that have one of these stages.
-fn parse_table(stages: &'static [&str]) -> impl Iterator<Item = ResourceType> {
-    let lines = RESOURCES_TSV.lines().skip(1).filter(|l| !l.is_empty());
-    lines.filter_map(move |line| parse_line(line, stages))
-}
-
-fn parse_line(line: &str, stages: &[&str]) -> Option<ResourceType> {
-    let cells: Vec<&str> = line.split('\t').collect();
-    let [
-        group,
-        version,
-        kind,
-        plural,
-        singular,
-        short_names,
-        namespaced,
-        verbs,
-        subresources,
-        categories,
-        key,
-        stage,
-        hash,
-    ] = cells[..]
-    else {
-        panic!("each line of resources.tsv must have 13 columns: {line}");
+fn parse_resource(entry: &Entry) -> ResourceType {
+    let gvk = entry.kind_in(entry);
+    let (_, plural) = entry.split_name('/');
+    let (persistence, key_prefix) = match entry.get("key") {
+        Some(key) => (Persistence::Stored, key.into()),
+        None => (
+            Persistence::Virtual,
+            format!("/virtual/{plural}.{}", gvk.group),
+        ),
     };
-    let stage = match stage {
-        _ if !stages.contains(&stage) => return None,
-        "GA" => Persistence::Stored,
-        _ => Persistence::Virtual,
-    };
-    let split_list = |s: &str| {
-        s.split(',')
-            .filter(|t| !t.is_empty())
-            .map(String::from)
-            .collect()
-    };
-    let gvk = Gvk {
-        group: group.into(),
-        version: version.into(),
-        kind: kind.into(),
-    };
-    Some(ResourceType {
-        list_kind: format!("{kind}List"),
+    let subresources = entry.children.iter().map(|subresource| Subresource {
+        name: subresource.name.into(),
+        gvk: subresource.kind_in(entry),
+        verbs: parse_verbs(subresource),
+    });
+    ResourceType {
+        list_kind: format!("{}List", gvk.kind),
         plural: plural.into(),
-        singular: singular.into(),
-        short_names: split_list(short_names),
-        namespaced: namespaced == "true",
-        verbs: VerbSet::parse(verbs, ',').expect("resources.tsv names only known verbs"),
-        subresources: subresources
-            .split(';')
-            .filter(|s| !s.is_empty())
-            .map(|s| parse_subresource(s, &gvk))
-            .collect(),
-        categories: split_list(categories),
-        key_prefix: match stage {
-            Persistence::Stored => key
-                .trim_end_matches("/{name}")
-                .trim_end_matches("/{ns}")
-                .into(),
-            Persistence::Virtual => format!("/virtual/{plural}.{group}"),
-        },
-        storage_version_hash: hash.into(),
-        persistence: stage,
+        singular: entry.get("singular").unwrap_or_default().into(),
+        short_names: entry.list("shortNames"),
+        namespaced: entry.has("namespaced"),
+        verbs: parse_verbs(entry),
+        subresources: subresources.collect(),
+        categories: entry.list("categories"),
+        key_prefix,
+        storage_version_hash: entry.get("storageVersionHash").unwrap_or_default().into(),
+        persistence,
         storage_gvk: strategy::table::storage_gvk_for(&gvk),
         strategy: strategy::table::strategy_for(&gvk),
         custom_selectable_fields: None,
@@ -286,37 +247,9 @@ fn parse_line(line: &str, stages: &[&str]) -> Option<ResourceType> {
         group: gvk.group,
         version: gvk.version,
         kind: gvk.kind,
-    })
+    }
 }
 
-/// Parses a subresource entry such as `scale(Scale.v1.autoscaling:get+patch+update)`.
-fn parse_subresource(text: &str, parent: &Gvk) -> Subresource {
-    let parts = || {
-        let (name, rest) = text.strip_suffix(')')?.split_once('(')?;
-        let (kind, verbs) = rest.split_once(':')?;
-        Some((name, kind, VerbSet::parse(verbs, '+')?))
-    };
-    let (name, kind, verbs) =
-        parts().expect("resources.tsv writes subresources as name(Kind:verb+verb)");
-    let mut segments = kind.splitn(3, '.');
-    let kind = segments
-        .next()
-        .expect("splitn yields at least one part")
-        .to_string();
-    let gvk = match (segments.next(), segments.next()) {
-        (Some(version), Some(group)) => Gvk {
-            group: group.into(),
-            version: version.into(),
-            kind,
-        },
-        _ => Gvk {
-            kind,
-            ..parent.clone()
-        },
-    };
-    Subresource {
-        name: name.into(),
-        gvk,
-        verbs,
-    }
+fn parse_verbs(entry: &Entry) -> VerbSet {
+    VerbSet::parse(entry.require("verbs"), ',').expect("the schema names only known verbs")
 }

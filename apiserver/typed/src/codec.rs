@@ -6,14 +6,13 @@ use kontiki_base::object::Gvk;
 use kontiki_registry::json::set_at;
 use kontiki_registry::partial_json::Fields;
 pub use kontiki_registry::protobuf::Presence;
-use kontiki_registry::protobuf::table::{MessageId, MessageTable};
-use kontiki_registry::protobuf::{self};
+use kontiki_registry::protobuf::{self, encode_typed, put_message};
+use kontiki_registry::schema::messages::{MessageId, MessageTable};
 use kontiki_registry::status::Status;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use serde_json::{Map, Value};
 
-use crate::builtin::encode::{encode, put_message};
 use crate::custom::codec::CustomCodec;
 use crate::custom::schema::METADATA_NUMBER;
 use crate::partial;
@@ -68,7 +67,7 @@ pub(crate) fn object_meta() -> MessageId {
 impl Codec {
     /// Returns the codec of a built-in kind, or `None` for any other.
     pub fn built_in(kind: &Gvk) -> Option<Self> {
-        // The table finds a message by the first label of the group, which a CRD can also have.
+        // The table finds kinds such as `Status` in every group, and a CRD can have their names.
         let is_reserved_group = !kind.group.contains('.') || kind.group.ends_with(".k8s.io");
         let id = MessageTable::get().find_kind(kind);
         id.filter(|_| is_reserved_group).map(Self::BuiltIn)
@@ -82,7 +81,7 @@ impl Codec {
     pub fn encode(&self, json: &[u8]) -> Result<Vec<u8>, Status> {
         let mut out = Vec::with_capacity(json.len());
         let encoded = match self {
-            Self::BuiltIn(id) => encode(*id, json, &mut out)
+            Self::BuiltIn(id) => encode_typed(*id, json, &mut out)
                 .or_else(|cause| encode_identity(*id, json, &cause, &mut out)),
             Self::Custom(codec) => encode_custom(codec, json, &mut out),
         };
@@ -139,7 +138,7 @@ fn encode_identity(
         partial::marker(&reason),
     );
     out.clear();
-    encode(id, &serde_json::to_vec(&object)?, out)
+    encode_typed(id, &serde_json::to_vec(&object)?, out)
 }
 
 fn encode_custom(codec: &CustomCodec, json: &[u8], out: &mut Vec<u8>) -> serde_json::Result<()> {
@@ -154,7 +153,7 @@ fn encode_custom(codec: &CustomCodec, json: &[u8], out: &mut Vec<u8>) -> serde_j
     let fields_bytes = out.len();
     let metadata = serde_json::to_vec(&metadata)?;
     put_message(out, METADATA_NUMBER, |out| {
-        encode(object_meta(), &metadata, out)
+        encode_typed(object_meta(), &metadata, out)
     })?;
     // Like any other message, this one begins with its metadata.
     out.rotate_left(fields_bytes);

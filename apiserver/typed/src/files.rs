@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_registry::protobuf::table::MessageTable;
 use kontiki_registry::resource_table::Registry;
+use kontiki_registry::schema::messages::MessageTable;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{FileDescriptorProto, MethodDescriptorProto, ServiceDescriptorProto};
 
@@ -22,7 +22,7 @@ pub fn built_in() -> Vec<FileDescriptorProto> {
     let services = Services::new(&Registry::builtin());
     let methods = services.iter().flat_map(|service| &service.methods);
     let kinds = methods.filter_map(|method| MessageTable::get().find_kind(&method.kind));
-    let mut files = builtin::files::files(kinds);
+    let mut files = builtin::files(kinds);
     let mut service_files = BTreeMap::new();
     for service in services.iter() {
         let file = service_files
@@ -69,7 +69,7 @@ pub fn custom(service: &Service) -> Option<FileDescriptorProto> {
         json_name: "metadata",
         number: METADATA_NUMBER,
         count: Count::One,
-        value: FieldType::Message(builtin::files::full_name(object_meta())),
+        value: FieldType::Message(builtin::full_name(object_meta())),
     };
     descriptor::add_field(&mut message, &name, metadata);
     message.field.rotate_right(1);
@@ -122,7 +122,7 @@ impl Signature<'_> {
     /// Returns the full name of the message of the method's objects.
     fn object(&self) -> String {
         match MessageTable::get().find_kind(&self.method.kind) {
-            Some(id) if !self.service.is_custom(self.method) => builtin::files::full_name(id),
+            Some(id) if !self.service.is_custom(self.method) => builtin::full_name(id),
             _ => format!("{}.{}", self.service.package, self.kind()),
         }
     }

@@ -13,14 +13,12 @@
 //! - `builtin`: the messages of built-in kinds, which are wire-compatible with Kubernetes' own.
 //! - `custom`: the messages of custom resources, derived from their schemas.
 //! - `descriptor`, `names`: building blocks of descriptors, and the rules for protobuf names.
-//! - `json_key`: reads the keys of JSON objects without allocating.
 
 mod builtin;
 pub mod codec;
 mod custom;
 mod descriptor;
 pub mod files;
-mod json_key;
 pub mod mask;
 mod names;
 pub mod partial;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use kontiki_base::limits;
-use kontiki_registry::protobuf::table::{
+use kontiki_registry::json::Key;
+use kontiki_registry::schema::messages::{
     Cardinality, FieldKind, JsonShape, MessageId, MessageTable,
 };
 use kontiki_registry::status::Status;
@@ -15,10 +16,8 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::builtin::encode::find_field;
 use crate::codec::object_meta;
 use crate::custom::schema::has_undeclared_fields;
-use crate::json_key::Key;
 use crate::partial;
 
 /// The fields that every masked object has, so that clients can identify and cache it.
@@ -129,16 +128,16 @@ fn message_has(id: MessageId, keys: &[&str]) -> bool {
     let Some((first, rest)) = keys.split_first() else {
         return true;
     };
-    match MessageTable::get().message(id).shape {
+    let message = MessageTable::get().message(id);
+    match message.shape {
         JsonShape::Object => {}
         JsonShape::RawJson | JsonShape::SchemaOrBool | JsonShape::SchemaOrArray => return true,
         _ => return false,
     }
-    let Some(field) = find_field(id, first) else {
+    let Some(field) = message.json_field(first) else {
         return false;
     };
     let rest = match field.cardinality {
-        _ if field.is_inline => keys,
         Cardinality::Map => rest.get(1..).unwrap_or_default(),
         _ => rest,
     };

@@ -3,9 +3,9 @@
 
 use serde_json::{Value, json};
 
+use super::descriptions::documented;
 use super::schema_ref;
 use crate::resource_type::ResourceType;
-use crate::schema;
 use crate::schema::keywords::field_schema;
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
@@ -88,12 +88,7 @@ fn for_each_child(node: &mut Value, mut visit: impl FnMut(&mut Value)) {
 /// have.
 fn add_object_fields(node: &mut Value, required: bool) {
     let description_of = |field: &str| {
-        let description = schema::json_schema("io.k8s.api.core.v1.Pod").map_or("", |pod| {
-            pod["properties"][field]["description"]
-                .as_str()
-                .unwrap_or_default()
-        });
-        json!(description)
+        documented("io.k8s.api.core.v1.Pod")["properties"][field]["description"].clone()
     };
     for field in ["apiVersion", "kind"] {
         node["properties"][field] = json!({"type": "string", "description": description_of(field)});

@@ -5,8 +5,9 @@
 //! with a `fieldValidation` parameter), to find merge keys, and for `kubectl explain`. The hashes
 //! in the index are computed without building the documents.
 
+mod builtin;
 mod custom;
-mod enums;
+mod descriptions;
 pub mod gnostic;
 mod paths;
 mod schemas;

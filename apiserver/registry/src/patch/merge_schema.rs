@@ -1,42 +1,16 @@
 //! The schema information that patches need: list types and their keys, atomic maps, and the
 //! strategic merge behavior of each field.
 //!
-//! For built-in kinds, the fields and their types come from the protobuf message table. List types
-//! and merge keys come from `merge-keys.tsv`, which holds the `x-kubernetes-*` extensions of the
-//! published OpenAPI document. For a custom resource, they come from the CRD's schema.
+//! It comes from the message table for built-in kinds, and from the CRD for a custom resource.
 
-use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use kontiki_base::object::Gvk;
 use serde_json::Value;
 
-use crate::protobuf::table::{Cardinality, Field, FieldKind, JsonShape, MessageId, MessageTable};
-
-/// How server-side apply merges a list (`x-kubernetes-list-type`).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ListType {
-    /// The list is replaced as a whole.
-    Atomic,
-    /// The elements are distinct scalars.
-    Set,
-    /// The elements are objects that are identified by these key fields.
-    Map(Vec<String>),
-}
-
-/// The merge properties of a message field.
-#[derive(Debug)]
-pub struct FieldInfo {
-    pub field: &'static Field,
-    /// Meaningful only if the field is a list.
-    pub list_type: ListType,
-    /// Whether the field is a map or object that is replaced as a whole.
-    pub atomic: bool,
-    /// Whether strategic merge patch merges the list instead of replacing it.
-    pub merge: bool,
-    /// The field that identifies list elements in a strategic merge patch.
-    pub merge_key: Option<&'static str>,
-}
+use crate::schema::messages::{
+    Cardinality, Field, FieldKind, JsonShape, ListType, MessageId, MessageTable,
+};
 
 /// The type of a value at some path in a schema.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +24,7 @@ pub enum TypeRef<'s> {
     /// An object with the fields of a message.
     Message(MessageId),
     /// A map or list whose elements have the type of the field.
-    Collection(&'static FieldInfo),
+    Collection(&'static Field),
     /// A node of a custom resource's OpenAPI schema.
     Crd(&'s Value),
 }
@@ -68,104 +42,8 @@ pub enum MergeStrategy {
     Dynamic,
 }
 
-/// The fields and the atomicity of every built-in message, indexed by [`MessageId`].
-struct BuiltinSchema {
-    fields: Vec<BTreeMap<&'static str, FieldInfo>>,
-    atomic: Vec<bool>,
-}
-
-impl BuiltinSchema {
-    fn get() -> &'static Self {
-        static SCHEMA: OnceLock<BuiltinSchema> = OnceLock::new();
-        SCHEMA.get_or_init(build_builtin_schema)
-    }
-
-    fn field_info(&self, id: MessageId, name: &str) -> Option<&FieldInfo> {
-        self.fields[id.index()].get(name)
-    }
-}
-
-/// Returns the OpenAPI name of a message, such as `io.k8s.api.core.v1.PodSpec` for package
-/// `k8s.io.api.core.v1` and message `PodSpec`.
-fn schema_name(package: &str, message: &str) -> String {
-    format!(
-        "io.k8s.{}.{message}",
-        package.trim_start_matches("k8s.io.").replace('_', "-")
-    )
-}
-
-type TsvRow = Vec<&'static str>;
-
-fn build_builtin_schema() -> BuiltinSchema {
-    let table = MessageTable::get();
-    let rows: BTreeMap<(&str, &str), TsvRow> = include_str!("../../data/merge-keys.tsv")
-        .lines()
-        .skip(1)
-        .map(|l| l.split('\t').collect::<TsvRow>())
-        .filter(|r| r.len() >= 8)
-        .map(|r| ((r[0], r[1]), r))
-        .collect();
-    let mut schema = BuiltinSchema {
-        fields: Vec::new(),
-        atomic: Vec::new(),
-    };
-    for (_, message) in table.iter() {
-        let name = schema_name(message.package, message.name);
-        let mut fields = BTreeMap::new();
-        collect_fields(
-            table,
-            &message.fields,
-            &|field| rows.get(&(name.as_str(), field)).cloned(),
-            &rows,
-            &mut fields,
-        );
-        schema.fields.push(fields);
-        schema.atomic.push(
-            rows.get(&(name.as_str(), "."))
-                .is_some_and(|r| r[7] == "atomic"),
-        );
-    }
-    schema
-}
-
-/// Collects the fields of a message by JSON name, including those of inlined messages.
-fn collect_fields(
-    table: &'static MessageTable,
-    fields: &'static [Field],
-    row_of: &dyn Fn(&str) -> Option<TsvRow>,
-    rows: &BTreeMap<(&str, &str), TsvRow>,
-    out: &mut BTreeMap<&'static str, FieldInfo>,
-) {
-    for field in fields {
-        if let (true, FieldKind::Msg(id)) = (field.is_inline, field.kind) {
-            let inner = table.message(id);
-            let name = schema_name(inner.package, inner.name);
-            let inlined_row_of =
-                |f: &str| row_of(f).or_else(|| rows.get(&(name.as_str(), f)).cloned());
-            collect_fields(table, &inner.fields, &inlined_row_of, rows, out);
-            continue;
-        }
-        let row = row_of(field.json_name).unwrap_or_else(|| vec![""; 9]);
-        let list_type = match row[3] {
-            "map" => ListType::Map(row[4].split(',').map(str::to_owned).collect()),
-            "set" => ListType::Set,
-            _ => ListType::Atomic,
-        };
-        let merge = row[6].split(',').any(|s| s == "merge");
-        let merge_key = (!row[5].is_empty()).then_some(row[5]);
-        let atomic =
-            row[7] == "atomic" || (row[3] == "atomic" && field.cardinality == Cardinality::Map);
-        out.insert(
-            field.json_name,
-            FieldInfo {
-                field,
-                list_type,
-                atomic,
-                merge,
-                merge_key,
-            },
-        );
-    }
+fn field_of(id: MessageId, name: &str) -> Option<&'static Field> {
+    MessageTable::get().message(id).json_field(name)
 }
 
 /// Returns the type of a built-in kind, or [`TypeRef::Schemaless`] for any other kind.
@@ -184,20 +62,19 @@ pub fn message_name(id: MessageId) -> &'static str {
 fn zero_fields() -> &'static [Vec<(&'static str, Value)>] {
     static ZERO_FIELDS: OnceLock<Vec<Vec<(&'static str, Value)>>> = OnceLock::new();
     ZERO_FIELDS.get_or_init(|| {
-        let of_message = |fields: &'static BTreeMap<&'static str, FieldInfo>| {
-            let fields = fields.iter();
+        let by_message = MessageTable::get().iter().map(|(_, message)| {
+            let fields = message.json_fields().into_iter();
             fields
-                .filter_map(|(name, info)| Some((*name, serialized_zero(info)?)))
+                .filter_map(|field| Some((field.json_name, serialized_zero(field)?)))
                 .collect()
-        };
-        BuiltinSchema::get().fields.iter().map(of_message).collect()
+        });
+        by_message.collect()
     })
 }
 
 /// Returns the value that Go serializes for a field that is not set, or `None` if it omits it.
-fn serialized_zero(info: &'static FieldInfo) -> Option<Value> {
-    let field = info.field;
-    match (field.cardinality, singular_type(info)) {
+fn serialized_zero(field: &'static Field) -> Option<Value> {
+    match (field.cardinality, singular_type(field)) {
         (Cardinality::Singular, TypeRef::Message(_)) if !field.is_pointer => {
             Some(Value::Object(serde_json::Map::new()))
         }
@@ -217,16 +94,16 @@ impl<'s> TypeRef<'s> {
         match self {
             Self::Scalar(_) | Self::Atomic => None,
             Self::Schemaless => Some(Self::Schemaless),
-            Self::Message(id) => match BuiltinSchema::get().field_info(id, name) {
-                Some(info) if info.field.cardinality == Cardinality::Singular => {
-                    Some(singular_type(info))
+            Self::Message(id) => match field_of(id, name) {
+                Some(field) if field.cardinality == Cardinality::Singular => {
+                    Some(singular_type(field))
                 }
-                Some(info) => Some(Self::Collection(info)),
+                Some(field) => Some(Self::Collection(field)),
                 None if is_type_meta(id, name) => Some(Self::Scalar(FieldKind::Str)),
                 None => None,
             },
-            Self::Collection(info) if info.field.cardinality == Cardinality::Map => {
-                Some(element_type(info))
+            Self::Collection(field) if field.cardinality == Cardinality::Map => {
+                Some(element_type(field))
             }
             Self::Collection(_) => None,
             Self::Crd(node) => crd_child(node, name),
@@ -235,9 +112,9 @@ impl<'s> TypeRef<'s> {
 
     /// Returns the strategic merge properties of a field, or `None` if it is not a field of a
     /// built-in message.
-    pub fn field_info(self, name: &str) -> Option<&'static FieldInfo> {
+    pub fn field_info(self, name: &str) -> Option<&'static Field> {
         match self {
-            Self::Message(id) => BuiltinSchema::get().field_info(id, name),
+            Self::Message(id) => field_of(id, name),
             _ => None,
         }
     }
@@ -245,7 +122,7 @@ impl<'s> TypeRef<'s> {
     /// Returns the type of a list's elements.
     pub fn element(self) -> Self {
         match self {
-            Self::Collection(info) => element_type(info),
+            Self::Collection(field) => element_type(field),
             Self::Crd(node) => node.get("items").map_or(Self::Schemaless, Self::Crd),
             _ => Self::Schemaless,
         }
@@ -255,9 +132,7 @@ impl<'s> TypeRef<'s> {
     /// key.
     pub fn declares(self, name: &str) -> bool {
         match self {
-            Self::Message(id) => {
-                BuiltinSchema::get().field_info(id, name).is_some() || is_type_meta(id, name)
-            }
+            Self::Message(id) => field_of(id, name).is_some() || is_type_meta(id, name),
             Self::Crd(node) => {
                 node.pointer("/properties")
                     .is_some_and(|p| p.get(name).is_some())
@@ -272,12 +147,12 @@ impl<'s> TypeRef<'s> {
             Self::Scalar(_) | Self::Atomic => MergeStrategy::Atomic,
             Self::Schemaless => MergeStrategy::Dynamic,
             Self::Message(_) => MergeStrategy::Object,
-            Self::Collection(info) => match info.field.cardinality {
-                Cardinality::Repeated => match info.list_type {
+            Self::Collection(field) => match field.cardinality {
+                Cardinality::Repeated => match field.list_type {
                     ListType::Atomic => MergeStrategy::Atomic,
                     ref keyed => MergeStrategy::List(keyed.clone()),
                 },
-                _ if info.atomic => MergeStrategy::Atomic,
+                _ if field.is_atomic => MergeStrategy::Atomic,
                 _ => MergeStrategy::Object,
             },
             Self::Crd(node) => crd_merge_strategy(node),
@@ -307,12 +182,12 @@ impl<'s> TypeRef<'s> {
                     }
                 }
             }
-            (Self::Collection(info), Value::Array(list)) => list
+            (Self::Collection(field), Value::Array(list)) => list
                 .iter_mut()
-                .for_each(|item| element_type(info).add_zero_fields(item)),
-            (Self::Collection(info), Value::Object(map)) => map
+                .for_each(|item| element_type(field).add_zero_fields(item)),
+            (Self::Collection(field), Value::Object(map)) => map
                 .values_mut()
-                .for_each(|entry| element_type(info).add_zero_fields(entry)),
+                .for_each(|entry| element_type(field).add_zero_fields(entry)),
             _ => {}
         }
     }
@@ -321,11 +196,11 @@ impl<'s> TypeRef<'s> {
     pub fn key_default(self, name: &str) -> Option<Value> {
         match self {
             Self::Message(id) => {
-                let info = BuiltinSchema::get().field_info(id, name)?;
-                match info.field.kind {
+                let field = field_of(id, name)?;
+                match field.kind {
                     FieldKind::Str if name == "protocol" => Some("TCP".into()),
-                    FieldKind::Str if info.field.keep_zero => Some("".into()),
-                    FieldKind::I32 | FieldKind::I64 if info.field.keep_zero => Some(0.into()),
+                    FieldKind::Str if field.keep_zero => Some("".into()),
+                    FieldKind::I32 | FieldKind::I64 if field.keep_zero => Some(0.into()),
                     _ => None,
                 }
             }
@@ -345,8 +220,7 @@ impl<'s> TypeRef<'s> {
 /// Returns whether a field is the `apiVersion` or `kind` of an object. The protobuf messages do not
 /// have these fields.
 fn is_type_meta(id: MessageId, name: &str) -> bool {
-    (name == "apiVersion" || name == "kind")
-        && BuiltinSchema::get().field_info(id, "metadata").is_some()
+    (name == "apiVersion" || name == "kind") && field_of(id, "metadata").is_some()
 }
 
 /// Returns whether a field is `apiVersion`, `kind` or `metadata` of a custom resource or an
@@ -357,24 +231,25 @@ fn is_crd_meta(node: &Value, name: &str) -> bool {
             || node.get("x-kubernetes-embedded-resource") == Some(&Value::Bool(true)))
 }
 
-fn singular_type(info: &'static FieldInfo) -> TypeRef<'static> {
-    match info.field.kind {
-        _ if info.atomic => TypeRef::Atomic,
+fn singular_type(field: &'static Field) -> TypeRef<'static> {
+    match field.kind {
+        _ if field.is_atomic => TypeRef::Atomic,
         FieldKind::Msg(id) => message_type(id),
         kind => TypeRef::Scalar(kind),
     }
 }
 
-fn element_type(info: &'static FieldInfo) -> TypeRef<'static> {
-    match info.field.kind {
+fn element_type(field: &'static Field) -> TypeRef<'static> {
+    match field.kind {
         FieldKind::Msg(id) => message_type(id),
         kind => TypeRef::Scalar(kind),
     }
 }
 
 fn message_type(id: MessageId) -> TypeRef<'static> {
-    match MessageTable::get().message(id).shape {
-        JsonShape::Object if BuiltinSchema::get().atomic[id.index()] => TypeRef::Atomic,
+    let message = MessageTable::get().message(id);
+    match message.shape {
+        JsonShape::Object if message.is_atomic => TypeRef::Atomic,
         JsonShape::Object => TypeRef::Message(id),
         JsonShape::RawJson => TypeRef::Schemaless,
         _ => TypeRef::Atomic,
@@ -509,30 +384,5 @@ mod tests {
             env.merge_strategy(),
             MergeStrategy::List(ListType::Map(vec!["name".into()]))
         );
-    }
-
-    /// Every row of `merge-keys.tsv` for a known message must name a known field.
-    #[test]
-    fn merge_keys_table_names_only_known_fields() {
-        let table = MessageTable::get();
-        let mut used = 0;
-        for row in include_str!("../../data/merge-keys.tsv")
-            .lines()
-            .skip(1)
-            .map(|l| l.split('\t').collect::<Vec<_>>())
-        {
-            let Some((id, _)) = table
-                .iter()
-                .find(|(_, m)| schema_name(m.package, m.name) == row[0])
-            else {
-                continue;
-            };
-            assert!(
-                row[1] == "." || BuiltinSchema::get().field_info(id, row[1]).is_some(),
-                "{row:?}"
-            );
-            used += 1;
-        }
-        assert!(used > 300, "{used}");
     }
 }

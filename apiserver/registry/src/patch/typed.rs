@@ -8,8 +8,8 @@ use kontiki_base::limits;
 use serde_json::{Map, Value};
 
 use super::field_set::{FieldSet, FieldSetNode, OrderedValue, PathElement, format_path};
-use super::merge_schema::{ListType, MergeStrategy, TypeRef};
-use crate::protobuf::table::FieldKind;
+use super::merge_schema::{MergeStrategy, TypeRef};
+use crate::schema::messages::{FieldKind, ListType};
 
 /// The paths that differ between two values.
 #[derive(Debug, Default)]

@@ -390,15 +390,8 @@ mod tests {
     /// column.
     #[test]
     fn malformed_objects_print_one_cell_per_column() {
-        let kinds: Vec<Gvk> = include_str!("../../data/resources.tsv")
-            .lines()
-            .skip(1)
-            .map(|l| l.split('\t').collect::<Vec<_>>())
-            .map(|r| Gvk {
-                group: r[0].into(),
-                version: r[1].into(),
-                kind: r[2].into(),
-            })
+        let kinds: Vec<Gvk> = crate::schema::source::entries("resource")
+            .map(|resource| resource.kind_in(resource))
             .collect();
         assert!(kinds.len() > 60);
         for gvk in &kinds {

@@ -7,18 +7,16 @@ use kontiki_base::object::Gvk;
 use kontiki_machinery::duration;
 use serde_json::{Map, Number, Value};
 
-use super::table::{Cardinality, Field, FieldKind, JsonShape, Message, MessageId, MessageTable};
+use super::wire::{BYTES, FIXED32, FIXED64, VARINT};
 use super::{DecodeError, MAGIC, MAX_DEPTH, MAX_VALUES};
 use crate::schema::budget::Budget;
 use crate::schema::json;
+use crate::schema::messages::{
+    Cardinality, Field, FieldKind, JsonShape, Message, MessageId, MessageTable,
+};
 use crate::time;
 
 type Result<T> = std::result::Result<T, DecodeError>;
-
-const VARINT: u8 = 0;
-const FIXED64: u8 = 1;
-const BYTES: u8 = 2;
-const FIXED32: u8 = 5;
 
 /// The value of one field in its wire format.
 enum WireValue<'a> {

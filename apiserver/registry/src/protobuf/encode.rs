@@ -1,17 +1,31 @@
-//! Encodes JSON as protobuf bytes, as Go does: fields in the order of their numbers, non-pointer
-//! fields always, pointer fields only when set, and maps sorted by key.
+//! Encodes JSON as protobuf in one pass, from a tree or directly from text.
+//!
+//! With [`Presence::Explicit`], a message has only the fields that the JSON has, in the JSON's
+//! order, so that clients can tell which are set. With [`Presence::Go`], each message is then
+//! rearranged into the bytes that Go writes: fields in the order of their numbers, and zero values
+//! for the absent ones that are not pointers.
+
+use std::fmt;
+use std::ops::Range;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_base::object::Gvk;
 use kontiki_machinery::duration;
-use serde_json::{Map, Value};
+use serde::Deserialize as _;
+use serde::de::{
+    DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
+};
+use serde_json::value::RawValue;
+use serde_json::{Number, Value};
 
-use super::table::{Cardinality, Field, FieldKind, JsonShape, Message, MessageId, MessageTable};
-use super::{EncodeError, MAGIC, MAX_DEPTH};
+use super::wire::{put_bytes, put_double, put_int, put_length, put_message};
+use super::{EncodeError, MAGIC, MAX_DEPTH, Presence};
+use crate::json::Key;
+use crate::schema::messages::{
+    Cardinality, Field, FieldKind, JsonShape, Message, MessageId, MessageTable,
+};
 use crate::time;
-
-type Result<T> = std::result::Result<T, EncodeError>;
 
 pub(super) fn encode_envelope(gvk: &Gvk, message: &[u8]) -> Vec<u8> {
     let (head, tail) = envelope_around(gvk, message.len());
@@ -20,344 +34,403 @@ pub(super) fn encode_envelope(gvk: &Gvk, message: &[u8]) -> Vec<u8> {
 
 /// Returns the envelope bytes that go before and after a message of this length.
 pub fn envelope_around(gvk: &Gvk, length: usize) -> (Vec<u8>, Vec<u8>) {
-    let mut meta = Vec::new();
-    put_bytes(&mut meta, 1, gvk.api_version().as_bytes());
-    put_bytes(&mut meta, 2, gvk.kind.as_bytes());
     let mut head = MAGIC.to_vec();
     let mut tail = Vec::new();
-    put_bytes(&mut head, 1, &meta);
+    put_message(&mut head, 1, |type_meta| {
+        put_bytes(type_meta, 1, gvk.api_version().as_bytes());
+        put_bytes(type_meta, 2, gvk.kind.as_bytes());
+    });
     put_length(&mut head, 2, length);
     put_bytes(&mut tail, 3, b"");
     put_bytes(&mut tail, 4, b"");
     (head, tail)
 }
 
-/// Encodes a value as the message `id`.
-pub fn encode_message(id: MessageId, value: &Value) -> Result<Vec<u8>> {
-    Encoder {
-        table: MessageTable::get(),
-    }
-    .message(id, value, 0)
-    .map_err(|mut e| {
-        if let EncodeError::WrongType { path, .. } = &mut e {
-            *path = path.trim_start_matches('.').to_owned();
-        }
-        e
-    })
-}
-
-fn put_varint(out: &mut Vec<u8>, mut n: u64) {
-    while n >= 0x80 {
-        out.push(n as u8 | 0x80);
-        n >>= 7;
-    }
-    out.push(n as u8);
-}
-
-pub(crate) fn put_int(out: &mut Vec<u8>, number: u32, n: i64) {
-    put_varint(out, u64::from(number) << 3);
-    put_varint(out, n as u64);
-}
-
-fn put_length(out: &mut Vec<u8>, number: u32, length: usize) {
-    put_varint(out, u64::from(number) << 3 | 2);
-    put_varint(out, length as u64);
-}
-
-pub(crate) fn put_bytes(out: &mut Vec<u8>, number: u32, bytes: &[u8]) {
-    put_length(out, number, bytes.len());
-    out.extend_from_slice(bytes);
-}
-
-fn type_error(expected: &'static str) -> EncodeError {
-    EncodeError::WrongType {
-        path: String::new(),
-        expected,
+/// Encodes a value as Go would. Go sorts the keys of maps, and so does [`Value`].
+pub(super) fn encode_message(id: MessageId, value: &Value) -> Result<Vec<u8>, EncodeError> {
+    let mut encoder = Encoder::new(Presence::Go, Vec::new());
+    match encoder.put_fields(id, value) {
+        Ok(()) => Ok(encoder.out),
+        Err(_) if encoder.depth > MAX_DEPTH => Err(EncodeError::TooDeep),
+        Err(cause) => Err(EncodeError::WrongType {
+            path: encoder.error_path.join("."),
+            cause: format!("{:.200}", cause.to_string()),
+        }),
     }
 }
 
-/// Returns a function that prepends a field name to the path of a type error.
-fn prefix_path(field: &'static str) -> impl Fn(EncodeError) -> EncodeError {
-    move |e| match e {
-        EncodeError::WrongType { path, expected } => EncodeError::WrongType {
-            path: format!(".{field}{path}"),
-            expected,
-        },
-        other => other,
-    }
+/// Appends the fields of the message `id` for JSON text, with [`Presence::Explicit`].
+pub fn encode_typed(id: MessageId, json: &[u8], out: &mut Vec<u8>) -> serde_json::Result<()> {
+    let mut encoder = Encoder::new(Presence::Explicit, std::mem::take(out));
+    let result = encoder.put_fields(id, &mut serde_json::Deserializer::from_slice(json));
+    *out = encoder.out;
+    result
 }
+
+/// A field, and where its bytes are in the message.
+type Span = (&'static Field, Range<usize>);
 
 struct Encoder {
     table: &'static MessageTable,
+    presence: Presence,
+    out: Vec<u8>,
+    /// The fields of the messages that are still to be rearranged, innermost last.
+    spans: Vec<Span>,
+    /// Holds a message while it is rearranged.
+    scratch: Vec<u8>,
+    /// The number of open messages. After an error, it is the depth of the error.
+    depth: u32,
+    error_path: Vec<&'static str>,
+}
+
+impl AsMut<Vec<u8>> for Encoder {
+    fn as_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.out
+    }
 }
 
 impl Encoder {
-    fn message(&self, id: MessageId, value: &Value, depth: u32) -> Result<Vec<u8>> {
-        if depth > MAX_DEPTH {
-            return Err(EncodeError::TooDeep);
+    fn new(presence: Presence, out: Vec<u8>) -> Self {
+        Self {
+            table: MessageTable::get(),
+            presence,
+            out,
+            spans: Vec::new(),
+            scratch: Vec::new(),
+            depth: 0,
+            error_path: Vec::new(),
         }
+    }
+
+    fn values(&mut self, field: &'static Field) -> Values<'_> {
+        Values {
+            encoder: self,
+            field,
+        }
+    }
+
+    /// Appends the fields of a message, whatever its JSON shape is.
+    fn put_fields<'de, D: Deserializer<'de>>(
+        &mut self,
+        id: MessageId,
+        json: D,
+    ) -> Result<(), D::Error> {
         let message = self.table.message(id);
-        let mut out = Vec::new();
-        match message.shape {
-            JsonShape::Object => {
-                let object = match value {
-                    Value::Object(object) => object,
-                    Value::Null => &Map::new(),
-                    _ => return Err(type_error("an object")),
-                };
-                self.fields(message, object, depth, &mut out)?;
-            }
-            JsonShape::RawJson => {
-                if !value.is_null() {
-                    put_bytes(&mut out, 1, value.to_string().as_bytes());
-                }
-            }
-            JsonShape::List => {
-                for item in value.as_array().ok_or_else(|| type_error("a list"))? {
-                    put_bytes(
-                        &mut out,
-                        1,
-                        item.as_str()
-                            .ok_or_else(|| type_error("a string"))?
-                            .as_bytes(),
-                    );
-                }
-            }
-            JsonShape::SchemaOrBool | JsonShape::SchemaOrArray | JsonShape::SchemaOrStrings => {
-                self.schema_union(message, value, depth, &mut out)?
-            }
-            shape => encode_well_known_type(shape, value, &mut out)?,
+        if message.shape != JsonShape::RawJson {
+            return json.deserialize_any(Fields {
+                encoder: self,
+                message,
+            });
         }
-        Ok(out)
-    }
-
-    fn fields(
-        &self,
-        message: &'static Message,
-        object: &Map<String, Value>,
-        depth: u32,
-        out: &mut Vec<u8>,
-    ) -> Result<()> {
-        for field in &message.fields {
-            if let (true, FieldKind::Msg(id)) = (field.is_inline, field.kind) {
-                if depth >= MAX_DEPTH {
-                    return Err(EncodeError::TooDeep);
-                }
-                let mut inner = Vec::new();
-                self.fields(self.table.message(id), object, depth + 1, &mut inner)?;
-                put_bytes(out, field.number, &inner);
-                continue;
-            }
-            let value = object.get(field.json_name).filter(|v| !v.is_null());
-            self.field(field, value, depth, out)
-                .map_err(prefix_path(field.json_name))?;
+        let raw = Box::<RawValue>::deserialize(json)?;
+        if self.presence == Presence::Explicit || raw.get() != "null" {
+            put_bytes(&mut self.out, 1, raw.get().as_bytes());
         }
         Ok(())
     }
 
-    fn field(
-        &self,
-        field: &'static Field,
-        value: Option<&Value>,
-        depth: u32,
-        out: &mut Vec<u8>,
-    ) -> Result<()> {
-        match (field.cardinality, value) {
-            (Cardinality::Singular, None) if field.is_pointer => Ok(()),
-            (Cardinality::Singular, None) => self.unset_field(field, depth, out),
-            (Cardinality::Singular, Some(value)) => self.field_value(field, value, depth, out),
-            (_, None) => Ok(()),
-            (Cardinality::Repeated, Some(value)) => value
-                .as_array()
-                .ok_or_else(|| type_error("a list"))?
-                .iter()
-                .try_for_each(|item| self.field_value(field, item, depth, out)),
-            (Cardinality::Map, Some(value)) => {
-                let map = value.as_object().ok_or_else(|| type_error("an object"))?;
-                let mut sorted: Vec<_> = map.iter().collect();
-                sorted.sort_by_key(|(key, _)| key.as_str());
-                for (key, value) in sorted {
-                    let mut entry = Vec::new();
-                    put_bytes(&mut entry, 1, key.as_bytes());
-                    self.scalar_or_message(field.kind, 2, value, depth, &mut entry)?;
-                    put_bytes(out, field.number, &entry);
-                }
-                Ok(())
-            }
-        }
-    }
-
-    /// Writes the zero value of an unset non-pointer field, as Go does. Empty byte slices and empty
-    /// raw JSON have no content to write.
-    fn unset_field(&self, field: &Field, depth: u32, out: &mut Vec<u8>) -> Result<()> {
-        match field.kind {
-            FieldKind::Str => put_bytes(out, field.number, b""),
-            FieldKind::Bool | FieldKind::I32 | FieldKind::I64 => put_int(out, field.number, 0),
-            FieldKind::F64 => put_double(out, field.number, 0.0),
-            FieldKind::Bytes => {}
-            FieldKind::Msg(id) => {
-                let empty = match self.table.message(id).shape {
-                    JsonShape::Object if depth < MAX_DEPTH => {
-                        self.message(id, &Value::Null, depth + 1)?
-                    }
-                    JsonShape::IntOrString => self.message(id, &Value::from(0), depth + 1)?,
-                    JsonShape::Duration => self.message(id, &Value::from("0s"), depth + 1)?,
-                    JsonShape::Quantity => self.message(id, &Value::from("0"), depth + 1)?,
-                    _ => Vec::new(),
-                };
-                put_bytes(out, field.number, &empty);
-            }
-        }
-        Ok(())
-    }
-
-    fn field_value(
-        &self,
-        field: &Field,
-        value: &Value,
-        depth: u32,
-        out: &mut Vec<u8>,
-    ) -> Result<()> {
-        self.scalar_or_message(field.kind, field.number, value, depth, out)
-    }
-
-    fn scalar_or_message(
-        &self,
-        kind: FieldKind,
+    fn put_nested<E: Error>(
+        &mut self,
         number: u32,
-        value: &Value,
-        depth: u32,
-        out: &mut Vec<u8>,
-    ) -> Result<()> {
-        match kind {
-            FieldKind::Str => put_bytes(
-                out,
-                number,
-                value
-                    .as_str()
-                    .ok_or_else(|| type_error("a string"))?
-                    .as_bytes(),
-            ),
-            FieldKind::Bool => put_int(
-                out,
-                number,
-                i64::from(value.as_bool().ok_or_else(|| type_error("a boolean"))?),
-            ),
-            FieldKind::I32 => {
-                let n = value
-                    .as_i64()
-                    .filter(|n| i32::try_from(*n).is_ok())
-                    .ok_or_else(|| type_error("a 32-bit integer"))?;
-                put_int(out, number, n);
-            }
-            FieldKind::I64 => put_int(
-                out,
-                number,
-                value
-                    .as_i64()
-                    .ok_or_else(|| type_error("a 64-bit integer"))?,
-            ),
-            FieldKind::F64 => put_double(
-                out,
-                number,
-                value.as_f64().ok_or_else(|| type_error("a number"))?,
-            ),
-            FieldKind::Bytes => {
-                let text = value.as_str().ok_or_else(|| type_error("base64 text"))?;
-                put_bytes(
-                    out,
-                    number,
-                    &STANDARD
-                        .decode(text)
-                        .map_err(|_| type_error("base64 text"))?,
-                );
-            }
-            FieldKind::Msg(id) => put_bytes(out, number, &self.message(id, value, depth + 1)?),
+        write: impl FnOnce(&mut Self) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.depth += 1;
+        // The parser limits the depth of text.
+        if self.presence == Presence::Go && self.depth > MAX_DEPTH {
+            return Err(E::custom(EncodeError::TooDeep));
         }
+        put_message(self, number, write)?;
+        self.depth -= 1;
         Ok(())
     }
 
-    fn schema_union(
-        &self,
+    fn put_object<'de, A: MapAccess<'de>>(
+        &mut self,
         message: &'static Message,
-        value: &Value,
-        depth: u32,
-        out: &mut Vec<u8>,
-    ) -> Result<()> {
-        let [first, second] = message.fields.as_slice() else {
-            return Err(type_error("a union"));
+        mut map: A,
+    ) -> Result<(), A::Error> {
+        let start = self.out.len();
+        let first_span = self.spans.len();
+        while let Some(Key(key)) = map.next_key()? {
+            self.put_member(message, &key, &mut map, start)?;
+        }
+        if self.presence == Presence::Go {
+            self.scratch.clear();
+            self.scratch.extend_from_slice(&self.out[start..]);
+            self.out.truncate(start);
+            put_as_go(
+                &mut self.out,
+                message,
+                &self.spans[first_span..],
+                &self.scratch,
+            );
+            self.spans.truncate(first_span);
+        }
+        Ok(())
+    }
+
+    /// Appends the value of one JSON key to the message that begins at `start`.
+    fn put_member<'de, A: MapAccess<'de>>(
+        &mut self,
+        message: &'static Message,
+        key: &str,
+        map: &mut A,
+        start: usize,
+    ) -> Result<(), A::Error> {
+        let Some(field) = message.holder_of(key) else {
+            return map.next_value::<IgnoredAny>().map(drop);
         };
-        match (message.shape, value) {
-            (JsonShape::SchemaOrBool, Value::Bool(allows)) => {
-                put_int(out, first.number, i64::from(*allows))
+        match (field.inlined(), self.presence) {
+            // Each key becomes an occurrence of the inline message, and decoders merge them.
+            (Some(inner), Presence::Explicit) => put_message(self, field.number, |this| {
+                this.put_member(inner, key, map, start)
+            }),
+            (Some(inner), Presence::Go) => self.put_member(inner, key, map, start),
+            (None, Presence::Explicit) => map.next_value_seed(self.values(field)),
+            (None, Presence::Go) => {
+                let offset = self.out.len() - start;
+                let result = map.next_value_seed(self.values(field));
+                self.spans.push((field, offset..self.out.len() - start));
+                result.inspect_err(|_| self.error_path.insert(0, field.json_name))
             }
-            (JsonShape::SchemaOrBool, Value::Object(_)) => {
-                put_int(out, first.number, 1);
-                self.field_value(second, value, depth, out)?;
-            }
-            (JsonShape::SchemaOrArray | JsonShape::SchemaOrStrings, Value::Object(_)) => {
-                self.field_value(first, value, depth, out)?
-            }
-            (JsonShape::SchemaOrArray | JsonShape::SchemaOrStrings, Value::Array(items)) => {
-                for item in items {
-                    self.field_value(second, item, depth, out)?;
+        }
+    }
+}
+
+/// Appends the fields of a message in the order of their numbers. `spans` locates those that are
+/// set in `encoded`.
+fn put_as_go(out: &mut Vec<u8>, message: &Message, spans: &[Span], encoded: &[u8]) {
+    for field in &message.fields {
+        if let Some(inner) = field.inlined() {
+            put_message(out, field.number, |out| {
+                put_as_go(out, inner, spans, encoded)
+            });
+            continue;
+        }
+        match spans.iter().find(|(set, _)| std::ptr::eq(*set, field)) {
+            Some((_, span)) if !span.is_empty() => out.extend_from_slice(&encoded[span.clone()]),
+            _ if field.is_pointer || field.cardinality != Cardinality::Singular => {}
+            _ => put_zero_value(out, field),
+        }
+    }
+}
+
+fn put_zero_value(out: &mut Vec<u8>, field: &Field) {
+    match field.kind {
+        FieldKind::Str => put_length(out, field.number, 0),
+        FieldKind::Bool | FieldKind::I32 | FieldKind::I64 => put_int(out, field.number, 0),
+        FieldKind::F64 => put_double(out, field.number, 0.0),
+        FieldKind::Bytes => {}
+        FieldKind::Msg(id) => put_message(out, field.number, |out| {
+            let message = MessageTable::get().message(id);
+            match message.shape {
+                JsonShape::Object | JsonShape::IntOrString | JsonShape::Duration => {
+                    put_as_go(out, message, &[], &[]);
                 }
+                JsonShape::Quantity => put_bytes(out, 1, b"0"),
+                _ => {}
             }
-            (JsonShape::SchemaOrBool, _) => return Err(type_error("a schema or a boolean")),
-            _ => return Err(type_error("a schema or a list")),
+        }),
+    }
+}
+
+/// Appends the fields of a message, from the JSON value that its shape allows.
+struct Fields<'a> {
+    encoder: &'a mut Encoder,
+    message: &'static Message,
+}
+
+impl Fields<'_> {
+    fn visit_number<E: Error>(self, number: &Number) -> Result<(), E> {
+        let out = &mut self.encoder.out;
+        let int32 = number.as_i64().filter(|n| i32::try_from(*n).is_ok());
+        match (self.message.shape, int32, self.encoder.presence) {
+            // A manifest may give a quantity as a bare number.
+            (JsonShape::Quantity, ..) => put_bytes(out, 1, number.to_string().as_bytes()),
+            (JsonShape::IntOrString, Some(n), Presence::Explicit) => put_int(out, 2, n),
+            (JsonShape::IntOrString, Some(n), Presence::Go) => {
+                put_int(out, 1, 0);
+                put_int(out, 2, n);
+                put_bytes(out, 3, b"");
+            }
+            _ => return Err(E::invalid_value(Unexpected::Other("number"), &self)),
         }
         Ok(())
     }
 }
 
-fn put_double(out: &mut Vec<u8>, number: u32, value: f64) {
-    put_varint(out, u64::from(number) << 3 | 1);
-    out.extend_from_slice(&value.to_le_bytes());
+impl<'de> Visitor<'de> for Fields<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.message.name)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
+        let schema = match self.message.shape {
+            JsonShape::Object => return self.encoder.put_object(self.message, map),
+            JsonShape::SchemaOrArray | JsonShape::SchemaOrStrings => &self.message.fields[0],
+            JsonShape::SchemaOrBool => {
+                // A schema also sets `allows`.
+                put_int(&mut self.encoder.out, 1, 1);
+                &self.message.fields[1]
+            }
+            _ => return Err(Error::invalid_type(Unexpected::Map, &self)),
+        };
+        let message = schema.message().expect("a schema is a message");
+        self.encoder
+            .put_nested(schema.number, |this| this.put_object(message, map))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<(), A::Error> {
+        let field = match self.message.shape {
+            JsonShape::List => &self.message.fields[0],
+            JsonShape::SchemaOrArray | JsonShape::SchemaOrStrings => &self.message.fields[1],
+            _ => return Err(Error::invalid_type(Unexpected::Seq, &self)),
+        };
+        self.encoder.values(field).visit_seq(list)
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
+        let out = &mut self.encoder.out;
+        match self.message.shape {
+            JsonShape::Quantity => put_bytes(out, 1, text.as_bytes()),
+            JsonShape::IntOrString => {
+                put_int(out, 1, 1);
+                if self.encoder.presence == Presence::Go {
+                    put_int(out, 2, 0);
+                }
+                put_bytes(out, 3, text.as_bytes());
+            }
+            JsonShape::Duration => {
+                let nanos = duration::parse(text).map_err(|_| E::custom("expected a duration"))?;
+                put_int(out, 1, nanos);
+            }
+            shape @ (JsonShape::Time | JsonShape::MicroTime) => {
+                let (seconds, nanos) = time::parse_instant(text)
+                    .ok_or_else(|| E::custom("expected an RFC 3339 time"))?;
+                let micros = if shape == JsonShape::Time {
+                    0
+                } else {
+                    nanos / 1000
+                };
+                put_int(out, 1, seconds);
+                put_int(out, 2, i64::from(micros) * 1000);
+            }
+            _ => return Err(E::invalid_type(Unexpected::Other("string"), &self)),
+        }
+        Ok(())
+    }
+
+    fn visit_bool<E: Error>(self, allows: bool) -> Result<(), E> {
+        if self.message.shape != JsonShape::SchemaOrBool {
+            return Err(E::invalid_type(Unexpected::Bool(allows), &self));
+        }
+        put_int(&mut self.encoder.out, 1, allows.into());
+        Ok(())
+    }
+
+    fn visit_i64<E: Error>(self, n: i64) -> Result<(), E> {
+        self.visit_number(&n.into())
+    }
+
+    fn visit_u64<E: Error>(self, n: u64) -> Result<(), E> {
+        self.visit_number(&n.into())
+    }
+
+    fn visit_f64<E: Error>(self, n: f64) -> Result<(), E> {
+        self.visit_number(
+            &Number::from_f64(n).ok_or_else(|| E::custom("expected a finite number"))?,
+        )
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<(), E> {
+        match (self.message.shape, self.encoder.presence) {
+            (JsonShape::Object, Presence::Go) => {
+                put_as_go(&mut self.encoder.out, self.message, &[], &[])
+            }
+            (JsonShape::Time | JsonShape::MicroTime, _) => {}
+            _ => return Err(E::invalid_type(Unexpected::Unit, &self)),
+        }
+        Ok(())
+    }
 }
 
-/// Encodes a message whose JSON form is a single scalar.
-fn encode_well_known_type(shape: JsonShape, value: &Value, out: &mut Vec<u8>) -> Result<()> {
-    match (shape, value) {
-        (JsonShape::IntOrString, Value::Number(n)) => {
-            let n = n
-                .as_i64()
-                .filter(|n| i32::try_from(*n).is_ok())
-                .ok_or_else(|| type_error("a 32-bit integer or a string"))?;
-            put_int(out, 1, 0);
-            put_int(out, 2, n);
-            put_bytes(out, 3, b"");
-        }
-        (JsonShape::IntOrString, Value::String(text)) => {
-            put_int(out, 1, 1);
-            put_int(out, 2, 0);
-            put_bytes(out, 3, text.as_bytes());
-        }
-        // A manifest may give a quantity as a bare number.
-        (JsonShape::Quantity, Value::Number(n)) => put_bytes(out, 1, n.to_string().as_bytes()),
-        (JsonShape::Quantity, Value::String(text)) => put_bytes(out, 1, text.as_bytes()),
-        (JsonShape::Duration, Value::String(text)) => {
-            put_int(
-                out,
-                1,
-                duration::parse(text).map_err(|_| type_error("a duration"))?,
-            );
-        }
-        (JsonShape::Time | JsonShape::MicroTime, Value::String(text)) => {
-            let (seconds, nanos) =
-                time::parse_instant(text).ok_or_else(|| type_error("an RFC 3339 time"))?;
-            put_int(out, 1, seconds);
-            put_int(
-                out,
-                2,
-                if shape == JsonShape::MicroTime {
-                    i64::from(nanos / 1000 * 1000)
-                } else {
-                    0
-                },
-            );
-        }
-        (JsonShape::Time | JsonShape::MicroTime, Value::Null) => {}
-        _ => return Err(type_error("another type of value")),
+/// Appends a field with all of its values, and nothing for `null`.
+struct Values<'a> {
+    encoder: &'a mut Encoder,
+    field: &'static Field,
+}
+
+impl<'de> DeserializeSeed<'de> for Values<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        json.deserialize_option(self)
     }
-    Ok(())
+}
+
+impl<'de> Visitor<'de> for Values<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the values of {}", self.field.json_name)
+    }
+
+    fn visit_none<E: Error>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        let field = self.field;
+        match field.cardinality {
+            Cardinality::Singular => {
+                Single(self.encoder, field.number, field.kind).deserialize(json)
+            }
+            Cardinality::Repeated => json.deserialize_seq(self),
+            Cardinality::Map => json.deserialize_map(self),
+        }
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        let Self { encoder, field } = self;
+        while let Some(()) = list.next_element_seed(Single(encoder, field.number, field.kind))? {}
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let Self { encoder, field } = self;
+        while let Some(Key(key)) = map.next_key()? {
+            put_message(encoder, field.number, |encoder| {
+                put_bytes(&mut encoder.out, 1, key.as_bytes());
+                map.next_value_seed(Single(encoder, 2, field.kind))
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// Appends one value, under a field number.
+struct Single<'a>(&'a mut Encoder, u32, FieldKind);
+
+impl<'de> DeserializeSeed<'de> for Single<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        let Self(encoder, number, kind) = self;
+        let out = &mut encoder.out;
+        match kind {
+            FieldKind::Str => put_bytes(out, number, Key::deserialize(json)?.0.as_bytes()),
+            FieldKind::Bool => put_int(out, number, bool::deserialize(json)?.into()),
+            FieldKind::I32 => put_int(out, number, i32::deserialize(json)?.into()),
+            FieldKind::I64 => put_int(out, number, i64::deserialize(json)?),
+            FieldKind::F64 => put_double(out, number, f64::deserialize(json)?),
+            FieldKind::Bytes => {
+                let bytes = STANDARD.decode(&*Key::deserialize(json)?.0);
+                put_bytes(out, number, &bytes.map_err(Error::custom)?);
+            }
+            FieldKind::Msg(id) => encoder.put_nested(number, |this| this.put_fields(id, json))?,
+        }
+        Ok(())
+    }
 }

@@ -1,5 +1,5 @@
-//! Converts between the Kubernetes protobuf encoding and JSON values, driven by the message table
-//! in [`table`].
+//! Converts between the Kubernetes protobuf encoding and JSON values, driven by the
+//! [`MessageTable`].
 //!
 //! A body is the magic number `k8s\0` followed by a `runtime.Unknown` envelope, which names the
 //! kind and carries the message. Decoding yields the JSON that Go would print for the decoded
@@ -7,14 +7,17 @@
 
 mod decode;
 mod encode;
-pub mod table;
+mod wire;
 
 pub use decode::Presence;
-pub use encode::{encode_message as encode_as, envelope_around};
-pub(crate) use encode::{put_bytes, put_int};
+pub use encode::{encode_typed, envelope_around};
 use kontiki_base::object::Gvk;
 use kontiki_base::{Code, limits};
 use serde_json::Value;
+pub use wire::put_message;
+pub(crate) use wire::{put_bytes, put_int};
+
+use crate::schema::messages::{MessageId, MessageTable};
 
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 
@@ -94,12 +97,11 @@ pub enum EncodeError {
     #[error("object of kind {0} cannot be encoded as protobuf")]
     UnknownKind(Gvk),
     /// A field has a value of the wrong type.
-    #[error("{path}: expected {expected}")]
+    #[error("{path}: {cause}")]
     WrongType {
         /// Dotted path of the field.
         path: String,
-        /// A description of the expected type.
-        expected: &'static str,
+        cause: String,
     },
     /// The object is nested more deeply than [`MAX_DEPTH`].
     #[error("object is nested too deeply")]
@@ -129,7 +131,7 @@ pub fn decode(body: &[u8]) -> Result<(Gvk, Value), DecodeError> {
 
 /// Decodes a message of a known kind that has no envelope.
 pub fn decode_message(gvk: &Gvk, bytes: &[u8]) -> Result<Value, DecodeError> {
-    let id = table::MessageTable::get()
+    let id = MessageTable::get()
         .find_kind(gvk)
         .ok_or_else(|| DecodeError::UnknownKind(gvk.clone()))?;
     decode::decode_message(id, bytes)
@@ -139,11 +141,7 @@ pub fn decode_message(gvk: &Gvk, bytes: &[u8]) -> Result<Value, DecodeError> {
 ///
 /// Unlike Go's decoder, this keeps a field that the table lacks, under the key `#NUMBER`. Field
 /// validation then reports it like any other unknown field.
-pub fn decode_typed(
-    id: table::MessageId,
-    bytes: &[u8],
-    presence: Presence,
-) -> Result<Value, DecodeError> {
+pub fn decode_typed(id: MessageId, bytes: &[u8], presence: Presence) -> Result<Value, DecodeError> {
     decode::decode_typed(id, bytes, presence)
 }
 
@@ -155,7 +153,7 @@ pub fn encode(gvk: &Gvk, obj: &Value) -> Result<Vec<u8>, EncodeError> {
 
 /// Encodes an object without an envelope.
 pub fn encode_message(gvk: &Gvk, obj: &Value) -> Result<Vec<u8>, EncodeError> {
-    let id = table::MessageTable::get()
+    let id = MessageTable::get()
         .find_kind(gvk)
         .ok_or_else(|| EncodeError::UnknownKind(gvk.clone()))?;
     encode::encode_message(id, obj)

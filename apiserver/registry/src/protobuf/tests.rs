@@ -6,8 +6,10 @@ use base64::engine::general_purpose::STANDARD;
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-use super::table::{Cardinality, Field, FieldKind, JsonShape, Message, MessageId, MessageTable};
 use super::*;
+use crate::schema::messages::{
+    Cardinality, Field, FieldKind, JsonShape, Message, MessageId, MessageTable,
+};
 
 /// Removes the parts of Go's JSON that carry no information: nulls, empty objects and empty lists.
 /// Also removes the `apiVersion` and `kind` of embedded objects, which protobuf does not carry.
@@ -164,7 +166,7 @@ fn errors_name_the_field() {
     let bad = json!({"spec": {"containers": [{"name": 7}]}});
     assert_eq!(
         encode(&gvk, &bad).unwrap_err().to_string(),
-        "spec.containers.name: expected a string"
+        "spec.containers.name: invalid type: integer `7`, expected a string"
     );
     assert_eq!(decode(b"nope"), Err(DecodeError::MissingMagic));
     let unknown = Gvk::from_api_version("v1", "Nope");
@@ -363,7 +365,7 @@ proptest! {
             .map(|(i, w)| w.rotate_left(i as u32).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 7);
         for (id, message) in table
             .iter()
-            .filter(|(_, m)| m.shape == JsonShape::Object && m.name != "Unknown")
+            .filter(|(_, m)| m.shape == JsonShape::Object)
         {
             let object = MessageGenerator {
                 random: &mut random,

@@ -1,16 +1,10 @@
-//! The default RBAC roles and bindings of a new cluster (upstream's `bootstrappolicy`, as of
-//! Kubernetes 1.36), parsed from a table.
-//!
-//! The columns of `defaults.tsv` are: kind, namespace, name, an additional label, the aggregation
-//! rule or the role reference, and the rules or subjects. A rule is
-//! `verbs groups/resources names=…` or `verbs url:paths`, where each part is a list separated by
-//! `|`. `core` stands for the core API group, whose name is empty.
+//! The default RBAC roles and bindings of a new cluster (upstream's `bootstrappolicy`), from
+//! `data/schema.txt`.
 
 use serde_json::{Value, json};
 
 use super::{GROUP, Kind, PolicyRule};
-
-const TABLE: &str = include_str!("defaults.tsv");
+use crate::schema::source::{self, Entry};
 
 /// A default role or binding.
 #[derive(Clone, Debug)]
@@ -24,28 +18,23 @@ pub struct BootstrapObject {
 
 /// Returns all default objects. Roles come before the bindings that refer to them.
 pub fn bootstrap_objects() -> Vec<BootstrapObject> {
-    TABLE.lines().filter_map(parse_row).collect()
+    let mut objects = Vec::new();
+    for (keyword, kind) in [
+        ("ClusterRole", Kind::ClusterRole),
+        ("Role", Kind::Role),
+        ("ClusterRoleBinding", Kind::ClusterRoleBinding),
+        ("RoleBinding", Kind::RoleBinding),
+    ] {
+        objects.extend(source::entries(keyword).map(|entry| parse_object(kind, entry)));
+    }
+    objects
 }
 
-fn parse_row(line: &'static str) -> Option<BootstrapObject> {
-    let mut cells = line.split('\t');
-    let mut cell = || cells.next().unwrap_or_default();
-    let kind_name = cell();
-    let namespace = cell();
-    let name = cell();
-    let label = cell();
-    let reference = cell();
-    let body = cell();
-    let kind = match kind_name {
-        "ClusterRole" => Kind::ClusterRole,
-        "Role" => Kind::Role,
-        "ClusterRoleBinding" => Kind::ClusterRoleBinding,
-        "RoleBinding" => Kind::RoleBinding,
-        _ => return None,
-    };
+fn parse_object(kind: Kind, entry: &Entry) -> BootstrapObject {
+    let (namespace, name) = entry.split_name('/');
     let mut object = json!({
         "apiVersion": format!("{GROUP}/v1"),
-        "kind": kind_name,
+        "kind": entry.keyword,
         "metadata": {
             "name": name,
             "annotations": {"rbac.authorization.kubernetes.io/autoupdate": "true"},
@@ -55,74 +44,50 @@ fn parse_row(line: &'static str) -> Option<BootstrapObject> {
     if !namespace.is_empty() {
         object["metadata"]["namespace"] = json!(namespace);
     }
-    if let Some((key, value)) = label.split_once('=') {
+    for label in entry.list("labels") {
+        let (key, value) = label.split_once('=').expect("a label is KEY=VALUE");
         object["metadata"]["labels"][key] = json!(value);
     }
-    match kind {
-        Kind::ClusterRole | Kind::Role => {
-            object["rules"] = body
-                .split("; ")
-                .filter(|text| !text.is_empty())
-                .map(|text| parse_rule(text).to_json())
-                .collect();
-            if !reference.is_empty() {
-                object["aggregationRule"] = serde_json::from_str(reference).unwrap_or_default();
-            }
-        }
-        Kind::ClusterRoleBinding | Kind::RoleBinding => {
-            let (kind, name) = reference
-                .strip_prefix("roleRef=")
-                .and_then(|role| role.split_once('/'))
-                .unwrap_or_default();
-            object["roleRef"] = json!({"apiGroup": GROUP, "kind": kind, "name": name});
-            object["subjects"] = body.split(',').filter_map(parse_subject).collect();
-        }
+    if let Some(rule) = entry.json("aggregationRule") {
+        object["aggregationRule"] = rule;
     }
-    Some(BootstrapObject {
+    if let Some(role) = entry.get("roleRef") {
+        let (kind, name) = role.split_once('/').expect("a roleRef is KIND/NAME");
+        object["roleRef"] = json!({"apiGroup": GROUP, "kind": kind, "name": name});
+        object["subjects"] = entry.children.iter().map(parse_subject).collect();
+    } else {
+        object["rules"] = entry.children.iter().map(parse_rule).collect();
+    }
+    BootstrapObject {
         kind,
         namespace,
         name,
         object,
-    })
-}
-
-fn parse_rule(text: &str) -> PolicyRule {
-    let list = |text: &str| text.split('|').map(str::to_owned).collect::<Vec<_>>();
-    let mut tokens = text.split(' ');
-    let mut rule = PolicyRule {
-        verbs: list(tokens.next().unwrap_or_default()),
-        ..PolicyRule::default()
-    };
-    for token in tokens {
-        if let Some(paths) = token.strip_prefix("url:") {
-            rule.non_resource_urls = list(paths);
-        } else if let Some(names) = token.strip_prefix("names=") {
-            rule.resource_names = list(names);
-        } else if let Some((groups, resources)) = token.split_once('/') {
-            rule.api_groups = groups
-                .split('|')
-                .map(|group| {
-                    if group == "core" {
-                        String::new()
-                    } else {
-                        group.to_owned()
-                    }
-                })
-                .collect();
-            rule.resources = list(resources);
-        }
     }
-    rule
 }
 
-fn parse_subject(text: &str) -> Option<Value> {
-    let (kind, name) = text.split_once(':')?;
-    Some(match name.split_once('/') {
-        Some((namespace, name)) if kind == "ServiceAccount" => {
-            json!({"kind": kind, "name": name, "namespace": namespace})
-        }
-        _ => json!({"apiGroup": GROUP, "kind": kind, "name": name}),
-    })
+fn parse_rule(entry: &Entry) -> Value {
+    let mut rule = PolicyRule {
+        verbs: entry.name.split(',').map(String::from).collect(),
+        api_groups: entry.list("apiGroups"),
+        resources: entry.list("resources"),
+        resource_names: entry.list("resourceNames"),
+        non_resource_urls: entry.list("nonResourceURLs"),
+    };
+    // The schema writes `core` for the group whose name is empty.
+    for group in rule.api_groups.iter_mut().filter(|group| *group == "core") {
+        group.clear();
+    }
+    rule.to_json()
+}
+
+fn parse_subject(entry: &Entry) -> Value {
+    if entry.keyword == "ServiceAccount" {
+        let (namespace, name) = entry.split_name('/');
+        json!({"kind": entry.keyword, "name": name, "namespace": namespace})
+    } else {
+        json!({"apiGroup": GROUP, "kind": entry.keyword, "name": entry.name})
+    }
 }
 
 #[cfg(test)]
@@ -130,9 +95,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_of_the_default_policy_is_parsed() {
+    fn default_policy_is_parsed() {
         let all = bootstrap_objects();
-        assert_eq!(all.len(), TABLE.lines().count());
         assert!(
             all.iter().all(|d| !d.name.contains("service-ca")),
             "only OpenShift has this role"

@@ -3,17 +3,15 @@
 use serde_json::{Value, json};
 
 use super::SchemaType;
+use super::messages::{Cardinality, Field};
 
 /// Returns the value that means the same as the absence of a field, if Go encodes that value.
-/// `flags` are those of the field in `protobuf-presence.tsv`.
-pub(super) fn implied_value(
-    schema: &str,
-    field: &str,
-    field_type: &SchemaType,
-    flags: &str,
-) -> Option<Value> {
-    let is_always_encoded = !flags.is_empty() && !flags.contains("ptr");
-    constant_default(schema, field).or_else(|| zero_value(field_type).filter(|_| is_always_encoded))
+pub(super) fn implied_value(schema: &str, field: &Field, field_type: &SchemaType) -> Option<Value> {
+    // `omitempty` has no effect on a struct.
+    let is_struct = field.cardinality == Cardinality::Singular && field.message().is_some();
+    let is_always_encoded = !field.is_pointer && (field.keep_zero || is_struct);
+    constant_default(schema, field.json_name)
+        .or_else(|| zero_value(field_type).filter(|_| is_always_encoded))
 }
 
 fn zero_value(field_type: &SchemaType) -> Option<Value> {
@@ -44,6 +42,8 @@ fn constant_default(schema: &str, field: &str) -> Option<Value> {
         ("ScaleIOVolumeSource" | "ScaleIOPersistentVolumeSource", "storageMode") => {
             json!("ThinProvisioned")
         }
+        // Go omits it, but earlier releases stored it, and its removal would count as a change.
+        ("ScaleIOVolumeSource" | "ScaleIOPersistentVolumeSource", "secretRef") => json!({}),
         _ => return None,
     })
 }

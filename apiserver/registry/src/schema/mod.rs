@@ -1,9 +1,9 @@
-//! Schemas of the built-in kinds: a tree of typed fields, built once from k8s-openapi's JSON
-//! schemas.
+//! The schema of the built-in API, which is generated from Kubernetes' API files.
 //!
-//! They drive decoding (type checks, unknown fields, pruning) and the OpenAPI documents.
+//! [`StructSchema`] is the JSON view of a served type, for decoding and for CEL's type checks.
 //!
-//! - `kinds`: the k8s-openapi type of each built-in kind.
+//! - `source`: reads the generated file.
+//! - [`messages`]: the types and their fields, for protobuf, patches and OpenAPI.
 //! - [`normalize`]: type checks, pruning and canonical values.
 //! - `implied`: the values that absent fields have in Go.
 //! - [`json`], [`yaml`], [`budget`]: parsing of untrusted documents, and its limits.
@@ -16,9 +16,10 @@ pub mod format;
 mod implied;
 pub mod json;
 pub(crate) mod keywords;
-mod kinds;
+pub mod messages;
 pub mod normalize;
 pub mod pattern;
+pub(crate) mod source;
 pub(crate) mod uri;
 pub mod yaml;
 
@@ -28,6 +29,8 @@ use std::sync::OnceLock;
 use kontiki_base::object::Gvk;
 pub use normalize::{NormalizeError, normalize_and_prune};
 use serde_json::Value;
+
+use self::messages::{Cardinality, Field, FieldKind, JsonShape, Message, MessageTable};
 
 /// The type of a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +98,7 @@ impl Eq for StructRef {}
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StructSchema {
     /// The name of the schema, such as `io.k8s.api.core.v1.PodSpec`.
-    pub name: String,
+    pub name: &'static str,
     pub fields: BTreeMap<String, SchemaType>,
     /// Fields that are not serialized when they are empty, zero or false (non-pointer Go fields
     /// with `omitempty`).
@@ -107,42 +110,65 @@ pub struct StructSchema {
 impl StructSchema {
     /// Returns the last segment of the name, such as `PodSpec`.
     pub fn short_name(&self) -> &str {
-        self.name.rsplit('.').next().unwrap_or(&self.name)
+        self.name.rsplit('.').next().unwrap_or(self.name)
     }
 }
 
+/// The served kinds, and the types that they contain.
 struct Schemas {
-    names_by_gvk: BTreeMap<(String, String, String), String>,
-    structs: BTreeMap<String, StructSchema>,
-    json_schemas: BTreeMap<String, Value>,
+    names_by_gvk: BTreeMap<Gvk, &'static str>,
+    structs: BTreeMap<&'static str, StructSchema>,
 }
 
 fn schemas() -> &'static Schemas {
     static SCHEMAS: OnceLock<Schemas> = OnceLock::new();
     SCHEMAS.get_or_init(|| {
-        let raw = kinds::definitions();
-        let nodes = raw
-            .iter()
-            .filter_map(|(name, v)| Some((name.clone(), parse_struct(name, v)?)))
-            .collect();
-        let names = kinds::all()
-            .into_iter()
-            .map(|((g, v, k), name)| ((g.into(), v.into(), k.into()), name))
-            .collect();
+        let table = MessageTable::get();
+        let mut names_by_gvk = BTreeMap::new();
+        let mut pending = Vec::new();
+        for gvk in served_kinds() {
+            let id = table.find_kind(&gvk);
+            let message = table.message(id.unwrap_or_else(|| panic!("the schema lacks {gvk}")));
+            names_by_gvk.insert(gvk, message.openapi_name.as_str());
+            pending.push(message);
+        }
+        let mut structs = BTreeMap::new();
+        while let Some(message) = pending.pop() {
+            if message.shape == JsonShape::Object {
+                structs
+                    .entry(message.openapi_name.as_str())
+                    .or_insert_with(|| {
+                        pending
+                            .extend(message.json_fields().into_iter().filter_map(Field::message));
+                        json_view(message)
+                    });
+            }
+        }
         Schemas {
-            names_by_gvk: names,
-            structs: nodes,
-            json_schemas: raw,
+            names_by_gvk,
+            structs,
         }
     })
 }
 
+/// Returns the kinds of the request and response bodies of the built-in resources.
+fn served_kinds() -> Vec<Gvk> {
+    let mut kinds = vec![
+        Gvk::from_api_version("meta.k8s.io/v1", "DeleteOptions"),
+        Gvk::from_api_version("v1", "Status"),
+    ];
+    for resource in source::entries("resource").filter(|entry| !entry.has("aggregated")) {
+        kinds.push(resource.kind_in(resource));
+        let subresources = resource.children.iter().map(|sub| sub.kind_in(resource));
+        // Kinds such as `PodExecOptions` are query parameters.
+        kinds.extend(subresources.filter(|gvk| !gvk.kind.ends_with("Options")));
+    }
+    kinds
+}
+
 /// Returns the name of a kind's schema, or `None` if the kind is not built in.
 pub fn schema_name(gvk: &Gvk) -> Option<&'static str> {
-    schemas()
-        .names_by_gvk
-        .get(&(gvk.group.clone(), gvk.version.clone(), gvk.kind.clone()))
-        .map(String::as_str)
+    schemas().names_by_gvk.get(gvk).copied()
 }
 
 /// Returns the schema of a built-in kind.
@@ -155,9 +181,9 @@ pub fn struct_schema(name: &str) -> Option<&'static StructSchema> {
     schemas().structs.get(name)
 }
 
-/// Looks up the original JSON schema, which includes descriptions, by name.
-pub fn json_schema(name: &str) -> Option<&'static Value> {
-    schemas().json_schemas.get(name)
+/// Iterates over the schemas of the served kinds, and of the structs that they contain.
+pub fn struct_schemas() -> impl ExactSizeIterator<Item = &'static StructSchema> {
+    schemas().structs.values()
 }
 
 /// Returns the names of the schemas that a JSON schema refers to with `$ref`.
@@ -175,124 +201,69 @@ pub fn references(value: &Value) -> Vec<&str> {
     }
 }
 
-/// Parses the schema of an object with fixed fields. Returns `None` for named scalars, unions and
-/// free-form objects.
-fn parse_struct(name: &str, definition: &Value) -> Option<StructSchema> {
-    if scalar_by_name(name).is_some() {
-        return None;
+fn json_view(message: &'static Message) -> StructSchema {
+    let mut schema = StructSchema {
+        name: &message.openapi_name,
+        fields: BTreeMap::new(),
+        omit_empty: BTreeSet::new(),
+        implied: BTreeMap::new(),
+    };
+    for &name in message.type_meta_fields() {
+        schema.fields.insert(name.into(), SchemaType::String);
+        schema.omit_empty.insert(name.into());
     }
-    let properties = definition.get("properties")?.as_object()?;
-    let fields: BTreeMap<String, SchemaType> = properties
-        .iter()
-        .map(|(k, definition)| (k.clone(), parse_type(definition)))
-        .collect();
-    let omitted = fields
-        .iter()
-        .filter(|(field, field_type)| is_omit_empty(name, field, field_type))
-        .map(|(field, _)| field.clone())
-        .collect();
-    let implied = fields
-        .iter()
-        .filter_map(|(field, field_type)| {
-            let flags = presence_flags(name, field);
-            Some((
-                field.clone(),
-                implied::implied_value(name, field, field_type, flags)?,
-            ))
-        })
-        .collect();
-    Some(StructSchema {
-        name: name.into(),
-        fields,
-        omit_empty: omitted,
-        implied,
-    })
+    for field in message.json_fields() {
+        let field_type = json_type(field);
+        if is_omit_empty(message, field) {
+            schema.omit_empty.insert(field.json_name.into());
+        }
+        if let Some(value) = implied::implied_value(schema.name, field, &field_type) {
+            schema.implied.insert(field.json_name.into(), value);
+        }
+        schema.fields.insert(field.json_name.into(), field_type);
+    }
+    schema
 }
 
-/// Records which fields of the Go types are pointers, and which are serialized even when empty.
-const PRESENCE_TSV: &str = include_str!("../../data/protobuf-presence.tsv");
-
-/// Returns the presence flags (`ptr`, `val`, `keep`) of the fields, keyed by schema name and field
-/// name.
-fn field_presence() -> &'static BTreeMap<(String, &'static str), &'static str> {
-    static PRESENCE_MAP: OnceLock<BTreeMap<(String, &'static str), &'static str>> = OnceLock::new();
-    PRESENCE_MAP.get_or_init(|| {
-        let parse_line = |line: &'static str| {
-            let [package, message, _, field, flags] = line.split('\t').collect::<Vec<_>>()[..]
-            else {
-                return None;
-            };
-            let package = package.strip_prefix("k8s.io.")?.replace('_', "-");
-            Some(((format!("io.k8s.{package}.{message}"), field), flags))
-        };
-        PRESENCE_TSV
-            .lines()
-            .skip(1)
-            .filter_map(parse_line)
-            .collect()
-    })
-}
-
-fn presence_flags<'a>(schema: &str, field: &'a str) -> &'a str {
-    field_presence()
-        .get(&(schema.to_string(), field))
-        .copied()
-        .unwrap_or("")
-}
-
-fn is_omit_empty(schema: &str, field: &str, field_type: &SchemaType) -> bool {
-    let flags = presence_flags(schema, field);
-    match field_type {
+fn is_omit_empty(parent: &Message, field: &Field) -> bool {
+    match (field.cardinality, field.kind) {
         // An absent list of policies gets a default, but an empty one is invalid.
-        SchemaType::List(_) if schema.ends_with(".HPAScalingRules") => false,
-        // This is a pointer, which the table lists under its protobuf name.
-        SchemaType::Boolean if field == "x-kubernetes-preserve-unknown-fields" => false,
-        SchemaType::Map(_) | SchemaType::List(_) => !flags.contains("keep"),
-        SchemaType::String
-        | SchemaType::Bytes
-        | SchemaType::Integer(_)
-        | SchemaType::Number
-        | SchemaType::Boolean => !flags.contains("keep") && !flags.contains("ptr"),
-        _ => false,
+        (Cardinality::Repeated, _) if parent.name == "HPAScalingRules" => false,
+        (Cardinality::Singular, FieldKind::Msg(_)) => false,
+        _ => !field.keep_zero && !field.is_pointer,
     }
 }
 
-fn scalar_by_name(name: &str) -> Option<SchemaType> {
-    Some(match name.strip_prefix("io.k8s.apimachinery.pkg.")? {
-        "api.resource.Quantity" => SchemaType::Quantity,
-        "util.intstr.IntOrString" => SchemaType::IntOrString,
-        "apis.meta.v1.Time" => SchemaType::Time,
-        "apis.meta.v1.MicroTime" => SchemaType::MicroTime,
-        "apis.meta.v1.FieldsV1" | "runtime.RawExtension" => SchemaType::Any,
-        _ => return None,
-    })
+fn json_type(field: &Field) -> SchemaType {
+    let element = match field.kind {
+        FieldKind::Str => SchemaType::String,
+        FieldKind::Bool => SchemaType::Boolean,
+        FieldKind::I32 => SchemaType::Integer(32),
+        FieldKind::I64 => SchemaType::Integer(64),
+        FieldKind::F64 => SchemaType::Number,
+        FieldKind::Bytes => SchemaType::Bytes,
+        FieldKind::Msg(id) => message_type(MessageTable::get().message(id)),
+    };
+    match field.cardinality {
+        Cardinality::Singular => element,
+        Cardinality::Repeated => SchemaType::List(Box::new(element)),
+        Cardinality::Map => SchemaType::Map(Box::new(element)),
+    }
 }
 
-fn parse_type(definition: &Value) -> SchemaType {
-    if let Some(name) = definition["$ref"]
-        .as_str()
-        .and_then(|r| r.rsplit('/').next())
-    {
-        return scalar_by_name(name).unwrap_or_else(|| SchemaType::Struct(StructRef::new(name)));
-    }
-    match definition["type"].as_str() {
-        Some("string") if definition["format"] == "byte" => SchemaType::Bytes,
-        Some("string") => SchemaType::String,
-        Some("integer") => SchemaType::Integer(if definition["format"] == "int64" {
-            64
-        } else {
-            32
-        }),
-        Some("number") => SchemaType::Number,
-        Some("boolean") => SchemaType::Boolean,
-        Some("array") => SchemaType::List(Box::new(parse_type(&definition["items"]))),
-        Some("object") => match definition.get("additionalProperties") {
-            Some(value_schema) if value_schema.is_object() => {
-                SchemaType::Map(Box::new(parse_type(value_schema)))
-            }
-            _ => SchemaType::Any,
-        },
-        _ => SchemaType::Any,
+fn message_type(message: &Message) -> SchemaType {
+    match message.shape {
+        JsonShape::Time => SchemaType::Time,
+        JsonShape::MicroTime => SchemaType::MicroTime,
+        JsonShape::Duration => SchemaType::String,
+        JsonShape::Quantity => SchemaType::Quantity,
+        JsonShape::IntOrString => SchemaType::IntOrString,
+        JsonShape::RawJson => SchemaType::Any,
+        JsonShape::List => json_type(&message.fields[0]),
+        JsonShape::Object
+        | JsonShape::SchemaOrBool
+        | JsonShape::SchemaOrArray
+        | JsonShape::SchemaOrStrings => SchemaType::Struct(StructRef::new(&message.openapi_name)),
     }
 }
 
@@ -346,19 +317,16 @@ mod tests {
     }
 
     #[test]
-    fn every_schema_reference_resolves() {
-        for (name, definition) in &schemas().json_schemas {
-            for reference in references(definition) {
-                assert!(
-                    json_schema(reference).is_some(),
-                    "{name} refers to {reference}"
-                );
-            }
+    fn inlined_and_renamed_fields_keep_the_zero_values_that_go_keeps() {
+        for (name, field) in [
+            ("core.v1.EphemeralContainer", "restartPolicy"),
+            ("admissionregistration.v1.Validation", "expression"),
+        ] {
+            let schema = struct_schema(&format!("io.k8s.api.{name}")).unwrap();
+            assert!(
+                schema.fields.contains_key(field) && !schema.omit_empty.contains(field),
+                "{name}"
+            );
         }
-        assert!(
-            schemas().json_schemas.len() > 500,
-            "{}",
-            schemas().json_schemas.len()
-        );
     }
 }

@@ -177,7 +177,7 @@ impl Normalizer {
                 return Err(type_mismatch_error(
                     other,
                     path,
-                    &go_type(&SchemaType::Struct(super::StructRef::new(&schema.name))),
+                    &go_type(&SchemaType::Struct(super::StructRef::new(schema.name))),
                 ));
             }
         };
@@ -437,6 +437,16 @@ mod tests {
                 .map_err(|e| e.to_string()),
             Err(message.to_owned())
         );
+    }
+
+    #[test]
+    fn null_stays_in_the_enum_of_a_crd() {
+        let gvk = Gvk::from_api_version("apiextensions.k8s.io/v1", "CustomResourceDefinition");
+        let schema = json!({"openAPIV3Schema": {"enum": ["a", null]}});
+        let sent = json!({"spec": {"versions": [{"schema": schema}]}});
+        let mut normalized = sent.clone();
+        normalize_and_prune(&gvk, &mut normalized).unwrap();
+        assert_eq!(normalized, sent);
     }
 
     #[test]

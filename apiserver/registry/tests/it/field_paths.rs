@@ -9,7 +9,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use kontiki_registry::resource_table::Registry;
 use kontiki_registry::schema::{self, SchemaType, StructSchema};
 use regex::Regex;
 
@@ -134,26 +133,6 @@ fn extract_paths(source: &str) -> BTreeSet<FieldPath<'_>> {
         .collect()
 }
 
-/// Returns the schemas of the served kinds and their subresources, and all that they refer to.
-fn builtin_schemas() -> Vec<&'static StructSchema> {
-    let mut pending = Vec::new();
-    for resource_type in Registry::builtin().resource_types() {
-        pending.extend(schema::schema_name(&resource_type.gvk()));
-        let subresources = resource_type.subresources.iter();
-        pending.extend(subresources.filter_map(|sub| schema::schema_name(&sub.gvk)));
-    }
-    let mut names = BTreeSet::new();
-    while let Some(name) = pending.pop() {
-        if names.insert(name) {
-            pending.extend(schema::references(schema::json_schema(name).unwrap()));
-        }
-    }
-    names
-        .into_iter()
-        .filter_map(schema::struct_schema)
-        .collect()
-}
-
 fn struct_has_path(parent: &StructSchema, path: &[&str]) -> bool {
     let field = parent.fields.get(path[0]);
     field.is_some_and(|field| type_has_path(field, &path[1..]))
@@ -172,7 +151,8 @@ fn type_has_path(field: &SchemaType, path: &[&str]) -> bool {
 
 /// Returns the paths that no built-in schema has, with dots between their segments.
 fn unknown_paths(paths: &BTreeSet<FieldPath<'_>>) -> BTreeSet<String> {
-    static SCHEMAS: LazyLock<Vec<&StructSchema>> = LazyLock::new(builtin_schemas);
+    static SCHEMAS: LazyLock<Vec<&StructSchema>> =
+        LazyLock::new(|| schema::struct_schemas().collect());
     paths
         .iter()
         .filter(|path| !SCHEMAS.iter().any(|root| struct_has_path(root, path)))

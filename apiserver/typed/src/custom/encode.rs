@@ -3,12 +3,12 @@
 //! JSON can hold values that the message cannot, such as 2^32 in an `int32` field. Such a field is
 //! left out and reported, so that one object cannot fail a list or a watch of all others.
 
+use kontiki_registry::protobuf::put_message;
 use prost::encoding as wire;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value};
 
 use super::schema::VALUE;
-use crate::builtin::encode::put_message;
 
 /// Protobuf's decoders accept 100 levels of messages. The response and the object take two.
 const MAX_DEPTH: usize = 98;

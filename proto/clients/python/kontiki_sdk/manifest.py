@@ -6,7 +6,7 @@ import json
 from google.protobuf import json_format
 
 # In a manifest, the fields of these groups stand directly in their parent. A test compares them with
-# the server's protobuf-quirks.tsv.
+# the server's schema.txt.
 INLINE_GROUPS = {
     "deviceConfiguration",
     "ephemeralContainerCommon",

@@ -1,6 +1,5 @@
 """Tests that need no cluster: `python3 -m unittest tests/test_offline.py`."""
 
-import csv
 import itertools
 import json
 import os
@@ -99,9 +98,8 @@ class ManifestTest(unittest.TestCase):
                     self.assertEqual(parse_manifests(text), case["objects"])
 
     def test_inline_groups_are_those_of_the_server(self):
-        quirks = (REPOSITORY / "apiserver/registry/data/protobuf-quirks.tsv").read_text()
-        rows = csv.DictReader(quirks.splitlines(), delimiter="\t")
-        inline = {row["protoField"] for row in rows if row["quirk"] == "inline"}
+        schema = (REPOSITORY / "apiserver/registry/data/schema.txt").read_text()
+        inline = {words[1] for words in map(str.split, schema.splitlines()) if "inline" in words[2:]}
         self.assertEqual(manifest.INLINE_GROUPS, inline)
 
 

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use kontiki_base::object::Gvk;
 use serde_json::{Map, Value};
 
-use super::merge_schema::{FieldInfo, TypeRef, message_name, type_of_kind};
+use super::merge_schema::{TypeRef, message_name, type_of_kind};
 use super::step_budget::StepBudget;
 use super::{PatchError, go_format};
+use crate::schema::messages::Field;
 
 mod lists;
 
@@ -186,10 +187,7 @@ fn delete_primitives(original: &mut Object, field: &str, to_delete: Value) -> Re
 
 /// Returns the merge properties and the element type of a list field. Fails if the built-in type
 /// has no such field.
-fn list_info<'s>(
-    ty: TypeRef<'s>,
-    field: &str,
-) -> Result<(Option<&'static FieldInfo>, TypeRef<'s>)> {
+fn list_info<'s>(ty: TypeRef<'s>, field: &str) -> Result<(Option<&'static Field>, TypeRef<'s>)> {
     match (ty, ty.child(field)) {
         (_, Some(child)) => Ok((ty.field_info(field), child.element())),
         (TypeRef::Message(id), None) => Err(PatchError::Unmergeable(format!(

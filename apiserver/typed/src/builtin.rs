@@ -1,11 +1,12 @@
-//! The descriptors of built-in messages, in one `types.proto` for each API version.
+//! The descriptors of built-in messages, in one `types.proto` for each API version. They have the
+//! field numbers and wire types of Kubernetes' own, and their codec is in `kontiki-registry`.
 //!
 //! Where a well-known protobuf type has the same encoding as one of Kubernetes' types, it takes its
 //! place. Tools then show a time, a quantity or embedded JSON as text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_registry::protobuf::table::{
+use kontiki_registry::schema::messages::{
     Cardinality, FieldKind, JsonShape, MessageId, MessageTable,
 };
 use prost_types::field_descriptor_proto::Type;
