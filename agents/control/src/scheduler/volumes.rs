@@ -127,7 +127,7 @@ impl PodVolumes {
                 if claim_ref(pv).is_some() {
                     return pvcs().any(|pvc| is_reserved_for(pv, pvc));
                 }
-                let chosen_for = snapshot.assumed_pvs.get(meta::name(&pv.metadata));
+                let chosen_for = snapshot.assumed_pvc(meta::name(&pv.metadata));
                 chosen_for.is_none_or(|key| pvcs().any(|pvc| meta::key(&pvc.metadata) == *key))
             };
             volumes.candidate_pvs = snapshot

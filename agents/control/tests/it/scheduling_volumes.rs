@@ -140,6 +140,24 @@ fn chosen_pv_is_not_offered_to_another_pvc_before_the_write_is_observed() {
 }
 
 #[test]
+fn pv_of_a_shared_pvc_stays_chosen_until_its_last_pod_is_removed() {
+    let mut fixture = Fixture::new("kubernetes.io/no-provisioner");
+    let pv = json!({ "spec": { "storageClassName": "class" } });
+    fixture.upsert(Kind::PersistentVolume, "pv", pv);
+    fixture.upsert_pvc("a", "", &json!({}));
+    fixture.upsert_pvc("b", "", &json!({}));
+    for name in ["first", "second"] {
+        let volume = json!({ "name": "v", "persistentVolumeClaim": { "claimName": "a" } });
+        let sharing = pod(name, "1", json!({ "spec": { "volumes": [volume] } }));
+        assert!(fixture.attempt(&sharing).is_some());
+    }
+    fixture.snapshot.remove_pod(&ObjectKey::new("d", "first"));
+    assert!(fixture.attempt(&pod_with_pvc("b")).is_none());
+    fixture.snapshot.remove_pod(&ObjectKey::new("d", "second"));
+    assert!(fixture.attempt(&pod_with_pvc("b")).is_some());
+}
+
+#[test]
 fn refused_nodes_are_tried_again_in_turn() {
     let mut fixture = Fixture::new("csi");
     fixture.snapshot.upsert_node(node("n2", "2", Value::Null));

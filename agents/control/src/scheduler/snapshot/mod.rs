@@ -57,8 +57,9 @@ pub struct Snapshot {
     counts_by_priority: BTreeMap<i32, usize>,
     /// Pending pods with a nominated node, and that node.
     nominated: BTreeMap<ObjectKey, (Arc<Pod>, String)>,
-    /// The PVs of all reservations, and the PVC that each was chosen for.
-    pub(super) assumed_pvs: BTreeMap<String, ObjectKey>,
+    /// The PVs of all reservations, each with the PVC that it was chosen for and the number of its
+    /// reservations. Pods that share a PVC reserve the same PV.
+    assumed_pvs: BTreeMap<String, (ObjectKey, usize)>,
     /// PVCs, PVs and StorageClasses.
     pub storage: StorageCache,
     /// Devices and ResourceClaims.
@@ -118,7 +119,12 @@ impl Snapshot {
         };
         let old = self.pods.remove(id);
         for (pv, _) in old.reservation.iter().flat_map(|r| &r.pvs) {
-            self.assumed_pvs.remove(pv);
+            if let Some((_, count)) = self.assumed_pvs.get_mut(pv) {
+                *count -= 1;
+                if *count == 0 {
+                    self.assumed_pvs.remove(pv);
+                }
+            }
         }
         self.classes.remove_pod(&old.class, old.node);
         let priority = old.pod.summary.priority;
@@ -154,6 +160,11 @@ impl Snapshot {
         let reservation = assigned.reservation.as_deref()?;
         (assigned.pod.metadata.uid == pod.metadata.uid)
             .then(|| (&self.nodes[assigned.node], reservation))
+    }
+
+    /// Returns the PVC for which a reservation has chosen this PV.
+    pub(super) fn assumed_pvc(&self, pv: &str) -> Option<&ObjectKey> {
+        self.assumed_pvs.get(pv).map(|(pvc, _)| pvc)
     }
 
     /// Returns the node on which the pod waits for its volumes or devices.
@@ -226,22 +237,22 @@ impl Snapshot {
                 "pod {key} is both nominated and assigned"
             );
         }
-        for pv in self.assumed_pvs.keys() {
+        for (pv, (_, count)) in &self.assumed_pvs {
             let reservations = self.pods.all().filter_map(|pod| pod.reservation.as_ref());
+            let reserved = reservations.flat_map(|r| &r.pvs);
             check!(
                 Invariant::AssumedPods,
-                reservations
-                    .flat_map(|r| &r.pvs)
-                    .any(|(name, _)| name == pv),
-                "PV {pv} is assumed, but no pod has reserved it"
+                reserved.filter(|(name, _)| name == pv).count() == *count,
+                "PV {pv} does not have {count} reservations"
             );
         }
     }
 
     /// Accounts for a pod on a node. The pod is new, or was removed temporarily for a simulation.
     pub(super) fn assign(&mut self, mut assigned: AssignedPod, node: &str) {
-        if let Some(reservation) = &assigned.reservation {
-            self.assumed_pvs.extend(reservation.pvs.iter().cloned());
+        for (pv, pvc) in assigned.reservation.iter().flat_map(|r| &r.pvs) {
+            let count = self.assumed_pvs.get(pv).map_or(1, |(_, count)| count + 1);
+            self.assumed_pvs.insert(pv.clone(), (pvc.clone(), count));
         }
         assigned.node = self.nodes.id_or_insert(node);
         assigned.class = self.classes.add_pod(assigned.class, assigned.node);
