@@ -305,20 +305,24 @@ fn test_mutant(
         if result.cpu_s >= args.budget.0.as_secs_f64() {
             break;
         }
-        let trial = runner
+        let mut trial = runner
             .run_trial(seed, setup)
             .with_context(|| format!("{} with seed {seed}", mutant.id))?;
         result.seeds += 1;
         result.cpu_s += trial.cpu_time.as_secs_f64();
         result.reached = runner.site_hits();
         result.untested = trial.inconclusive;
+        // The score measures the checkers. An assertion next to the mutant's site fails even if
+        // they have stopped working.
+        if !mutant.expected_checks.contains(&"invariant") {
+            trial.violations.remove("invariant");
+        }
         if !trial.violations.is_empty() {
             result.seed = Some(seed);
-            // An assertion can fail in a run in which the mutant has no visible consequence.
             result.expected = trial
                 .violations
                 .keys()
-                .any(|rule| rule == "invariant" || mutant.expected_checks.contains(&rule.as_str()));
+                .any(|rule| mutant.expected_checks.contains(&rule.as_str()));
             result.seen = trial
                 .violations
                 .values()
@@ -361,7 +365,8 @@ mod tests {
     use super::*;
 
     /// Mutant 1 is caught at seed 2, mutant 2 by an unexpected check, and mutant 3 never. With
-    /// `false_positive`, control runs fail too.
+    /// `false_positive`, control runs fail too. Mutant 54, and mutant 1 at its other seeds, only
+    /// fail an assertion.
     struct FakeRunner {
         enabled_mutant: u32,
         false_positive: bool,
@@ -382,6 +387,7 @@ mod tests {
             let rule = match self.enabled_mutant {
                 1 if seed == 2 => Some("durable"),
                 2 => Some("filter"),
+                1 | 54 => Some("invariant"),
                 0 if self.false_positive => Some("lease"),
                 _ => None,
             };
@@ -457,6 +463,17 @@ mod tests {
             table.contains("never reached") && table.contains("unexpected check"),
             "{table}"
         );
+    }
+
+    #[test]
+    fn assertion_catches_only_a_mutant_that_expects_it() {
+        let args = ScoreArgs {
+            only: vec!["M01".into(), "M54".into()],
+            ..test_args()
+        };
+        let score = compute_score(&args, &mut fake_runner(false), |_| ()).unwrap();
+        assert_eq!(score.rows[0].caught_by, ["durable"]);
+        assert_eq!(score.rows[1].caught_by, ["invariant"]);
     }
 
     #[test]
