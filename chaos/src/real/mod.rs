@@ -161,9 +161,7 @@ fn check_binary(flag: &str, path: Option<&std::path::Path>) -> Result<()> {
 /// Fails if the run could not be carried out.
 pub async fn run(args: &RealArgs, config: &HarnessConfig) -> Result<CommandResult> {
     if let Some(kubeconfig) = &args.target {
-        return target::run(args, kubeconfig)
-            .await
-            .map(|verdict| verdict.with(serde_json::json!({})));
+        return target::run(args, kubeconfig).await;
     }
     let plan = build_plan(args)?;
     check_binary("--program", args.program.as_deref())?;

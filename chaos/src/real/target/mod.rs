@@ -32,7 +32,7 @@ use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
 use crate::measure::impact;
 use crate::plan::{HumanDuration, KvLoad, Plan};
-use crate::verdict::{Findings, Verdict};
+use crate::verdict::{CommandResult, Findings};
 
 /// The prefix of the run's Kubernetes namespace.
 const NAMESPACE_PREFIX: &str = "kontiki-chaos-";
@@ -53,7 +53,7 @@ const DEFAULT_FAULT_INTERVAL: Duration = Duration::from_secs(15);
 ///
 /// # Errors
 /// Fails if the run could not be carried out.
-pub(crate) async fn run(args: &RealArgs, kubeconfig: &Path) -> Result<Verdict> {
+pub(crate) async fn run(args: &RealArgs, kubeconfig: &Path) -> Result<CommandResult> {
     validate_fault_flags(args)?;
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let cluster = ExternalCluster::from_kubeconfig(kubeconfig, env.clone()).await?;
@@ -105,8 +105,8 @@ fn validate_fault_flags(args: &RealArgs) -> Result<()> {
         ensure!(
             plan == "calm" && args.allow.is_empty(),
             "--plan {plan} cannot be used with --target: a plan's faults need a cluster that the \
-             harness started. Leave out --plan, and choose faults with --allow (delete-pods, \
-             drain, stop-agents)"
+             harness started. Leave out --plan, and choose faults with --allow (pod-delete, \
+             node-drain, agent-pause)"
         );
     }
     ensure!(
@@ -132,7 +132,7 @@ async fn run_workload(
     namespace: &str,
     env: &Arc<dyn Env>,
     kubeconfig: &Path,
-) -> Result<Verdict> {
+) -> Result<CommandResult> {
     let nodes = cluster
         .node_names()
         .await
@@ -229,7 +229,7 @@ async fn run_workload(
         super::write_report(out, &mut history, &outcomes, &findings)?;
     }
     findings.print(&plan, &history, &impacts);
-    Ok(findings.verdict())
+    Ok(findings.to_result(&history, &impacts))
 }
 
 /// Builds the plan against which the run is evaluated. It has no schedule: the faults from
