@@ -1,9 +1,10 @@
-//! Kontiki's commands with a kubeconfig that sets `proxy-url` and `tls-server-name`.
+//! Which kubeconfig Kontiki's commands use, and its `proxy-url` and `tls-server-name`.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
 use std::process::Command;
 
 use kontiki_tests::Cluster;
@@ -31,8 +32,54 @@ fn start_proxy() -> SocketAddr {
 }
 
 #[test]
-fn commands_use_the_proxy_and_verify_the_server_name() {
+fn commands_follow_the_kubeconfig() {
     let cluster = Cluster::start(1, 1);
+    commands_agree_on_the_cluster_and_name_it(&cluster);
+    commands_use_the_proxy_and_verify_the_server_name(&cluster);
+}
+
+fn commands_agree_on_the_cluster_and_name_it(cluster: &Cluster) {
+    // Its CA is not valid, so a command that uses it fails before it connects.
+    let other = cluster.file(".kube/config");
+    let config = "current-context: prod
+contexts: [{name: prod, context: {cluster: c, user: u}}]
+clusters: [{name: c, cluster: {server: 'https://prod.invalid', certificate-authority-data: Q0E=}}]
+users: [{name: u}]";
+    std::fs::create_dir(cluster.file(".kube")).unwrap();
+    std::fs::write(&other, config).unwrap();
+    let run = |kubeconfig: &Path, args: &[&str]| {
+        let output = Command::new(kontiki_binary())
+            .args(args)
+            .env("HOME", cluster.file(""))
+            .env("KONTIKI_DATA_DIR", cluster.file(""))
+            .env("KUBECONFIG", kubeconfig)
+            .output()
+            .unwrap();
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap())
+    };
+    for command in [&["status"][..], &["history", "node/node-1"]] {
+        let [stdout, stderr] = run(&other, command);
+        assert_eq!(stdout, "");
+        let note = "note: using the cluster at https://prod.invalid (context prod)";
+        assert!(stderr.contains(note), "{stderr}");
+        assert!(stderr.contains("/kubeconfig --context kontiki"), "{stderr}");
+    }
+    let [stdout, stderr] = run(Path::new(""), &["status"]);
+    assert!(stdout.contains("PID"), "{stderr}");
+    assert!(stderr.contains("add --context prod"), "{stderr}");
+    let dir = format!("--data-dir={}", cluster.file("").display());
+    for [stdout, stderr] in [
+        run(&cluster.file("kubeconfig"), &["status"]),
+        run(&other, &["status", &dir]),
+    ] {
+        assert!(
+            stdout.contains("PID") && !stderr.contains("note:"),
+            "{stderr}"
+        );
+    }
+}
+
+fn commands_use_the_proxy_and_verify_the_server_name(cluster: &Cluster) {
     let original = std::fs::read_to_string(cluster.file("kubeconfig")).unwrap();
     let proxy = start_proxy();
     let run_with_name = |server_name: &str, command: &[&str]| {
