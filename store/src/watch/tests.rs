@@ -271,6 +271,29 @@ async fn watch_catches_up_after_state_is_replaced() {
     );
 }
 
+#[tokio::test]
+async fn stream_ends_when_state_is_replaced_with_lower_revision() {
+    let member = test_member();
+    let lower = put(&member, "a", "1").await;
+    let mut session = member.service.watch(NO_PROGRESS);
+    session.create(spec(KeyRange::single("a"), 0));
+    drain(&mut session, WatchId::ZERO, put(&member, "a", "2").await).await;
+    member.service.hub.on_state_replaced(StoreRevisions {
+        revision: lower,
+        compact: kontiki_mvcc::NEVER_COMPACTED,
+    });
+    assert!(matches!(
+        session.next().now_or_never(),
+        Some(Err(KvError::Compacted { compact })) if compact == lower
+    ));
+    let mut later = member.service.watch(NO_PROGRESS);
+    later.create(spec(KeyRange::single("a"), 0));
+    assert!(matches!(
+        later.next().await,
+        Ok(Some(WatchOutput::Created { .. }))
+    ));
+}
+
 /// A restarting member has existing state, and may apply entries from its WAL before the hub learns
 /// the store's revision. Whatever it applies, and whether or not that has been dispatched, a
 /// resumed watch must receive the events from before the restart.

@@ -23,8 +23,34 @@ struct Tmpfs {
     dir: tempfile::TempDir,
 }
 
+/// Set in a process that runs a single test.
+const IN_OWN_PROCESS: &str = "KONTIKI_TEST_IN_OWN_PROCESS";
+
+/// Runs the current test in a new process. RocksDB's background threads belong to the process, so
+/// those that another test has started would not see this test's mount.
+fn run_in_own_process() {
+    let test = std::thread::current();
+    let output = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", "--include-ignored", "--nocapture"])
+        .arg(test.name().unwrap())
+        .env(IN_OWN_PROCESS, "1")
+        .output()
+        .unwrap();
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        output.status.success() && stdout.contains(" 1 passed"),
+        "{stdout}"
+    );
+}
+
 impl Tmpfs {
+    /// Returns `None` if the test is skipped, or has passed in a process of its own.
     fn new(mib: usize) -> Option<Self> {
+        if std::env::var_os(IN_OWN_PROCESS).is_none() {
+            run_in_own_process();
+            return None;
+        }
         let dir = tempfile::tempdir().unwrap();
         // Mount it in a namespace private to this thread and the threads that it spawns, so that
         // the mount disappears however they exit.
