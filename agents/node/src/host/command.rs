@@ -112,7 +112,8 @@ mod tests {
 
     #[tokio::test]
     async fn failing_command_is_not_reported_as_missing() {
-        let missing = run_if_installed("kontiki-no-such-program", &[], "").await;
+        // A search would fail with another error if `PATH` has a directory that the user cannot read.
+        let missing = run_if_installed("/kontiki-no-such-program", &[], "").await;
         assert_eq!(missing.unwrap(), None);
         assert!(run_if_installed("false", &[], "").await.is_err());
     }

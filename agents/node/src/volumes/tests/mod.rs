@@ -309,7 +309,10 @@ async fn container_mounts_support_sub_paths() {
     );
     std::fs::write(PathBuf::from(&cri_mounts[1].host_path).join("file"), "2").unwrap();
     release_sub_path_mounts(&fixture.pod, "c", &fixture.root_dir()).await;
-    assert!(!PathBuf::from(&cri_mounts[1].host_path).exists());
+    // An unprivileged agent mounts nothing, and passes the directory itself.
+    if kontiki_skip::have_root() {
+        assert!(!PathBuf::from(&cri_mounts[1].host_path).exists());
+    }
     let kept = fixture
         .dir
         .path()
