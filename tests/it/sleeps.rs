@@ -9,7 +9,7 @@ use crate::tidy::all_rust_files;
 fn integration_tests_have_no_bare_sleep() {
     let integration_test = Regex::new(r"^tests/it/|/tests/").unwrap();
     // A test may implement `Env::sleep`, and call the method of the `Env` that it wraps.
-    let call = Regex::new(r"(^|[^.\w])sleep(_until)?\(").unwrap();
+    let call = Regex::new(r"(^|[^.\w])(sleep|sleep_until)\(").unwrap();
     let mut files = all_rust_files();
     files.retain(|(name, _)| integration_test.is_match(name) && !name.contains("/src/"));
     assert!(files.len() > 100, "the integration tests have moved");
