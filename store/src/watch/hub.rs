@@ -2,7 +2,7 @@
 //! events to their streams.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use kontiki_base::env::{Env, Task};
@@ -156,6 +156,7 @@ pub struct WatchHub {
     history: Mutex<History>,
     wake: Notify,
     dispatched: watch::Sender<Revision>,
+    rewinds: AtomicU64,
     stream_queue_len: usize,
     metrics: Arc<Metrics>,
 }
@@ -200,6 +201,7 @@ impl WatchHub {
             }),
             wake: Notify::new(),
             dispatched: watch::Sender::new(revisions.revision),
+            rewinds: AtomicU64::new(0),
             stream_queue_len: limits.stream_queue,
             metrics,
         })
@@ -225,6 +227,12 @@ impl WatchHub {
     /// Returns the store's current and compact revisions.
     pub fn revisions(&self) -> StoreRevisions {
         self.history.lock().revisions
+    }
+
+    /// Returns how often the store's revision has gone backwards. That happens only when a member
+    /// that has diverged is rebuilt.
+    pub(super) fn rewinds(&self) -> u64 {
+        self.rewinds.load(Ordering::Acquire)
     }
 
     /// Returns the batches that hold the revisions from `from` to `until`, or `None` if the ring no
@@ -256,11 +264,14 @@ impl WatchHub {
     }
 
     /// Handles a replacement of the whole state. All streams are evicted, and continue from their
-    /// positions in the new history.
+    /// positions in the new history. If the revision goes backwards, they end instead.
     pub fn on_state_replaced(&self, revisions: StoreRevisions) {
         let mut registry = self.registry.lock();
         {
             let mut history = self.history.lock();
+            if revisions.revision < history.revisions.revision {
+                self.rewinds.fetch_add(1, Ordering::Release);
+            }
             history.revisions = revisions;
             history.ring.clear(revisions.revision);
             registry.next_seq = history.ring.next_seq();

@@ -105,6 +105,8 @@ pub struct WatchSession {
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
     subscription: Subscription,
+    /// [`WatchHub::rewinds`] when the stream was created.
+    rewinds: u64,
     watchers: BTreeMap<WatchId, Watcher>,
     next_id: i64,
     /// The watch ID at which the round-robin search for a watch to catch up starts.
@@ -133,6 +135,7 @@ impl WatchSession {
         progress_mode: ProgressMode,
     ) -> Self {
         let subscription = hub.subscribe();
+        let rewinds = hub.rewinds();
         let dispatched = hub.subscribe_dispatched();
         metrics.watch_streams.inc();
         Self {
@@ -142,6 +145,7 @@ impl WatchSession {
             env,
             metrics,
             subscription,
+            rewinds,
             watchers: BTreeMap::new(),
             next_id: 0,
             next_to_catch_up: WatchId::ZERO,
@@ -252,10 +256,17 @@ impl WatchSession {
     /// the future loses nothing.
     ///
     /// # Errors
-    /// [`KvError::Corrupt`] if the engine cannot be read, or [`KvError::Stopped`] if reads have
-    /// been shut down. Either ends the stream.
+    /// [`KvError::Corrupt`] if the engine cannot be read, [`KvError::Stopped`] if reads have been
+    /// shut down, or [`KvError::Compacted`] if the store's revision has gone backwards. Each ends
+    /// the stream.
     pub async fn next(&mut self) -> Result<Option<WatchOutput>, KvError> {
         loop {
+            if self.hub.rewinds() != self.rewinds {
+                // The watches would skip the revisions that are used again. This error makes a
+                // client list again, instead of resuming from a history that no longer exists.
+                let compact = self.hub.revisions().revision;
+                return Err(KvError::Compacted { compact });
+            }
             if let Some(output) = self.outbox.pop_front() {
                 return Ok(Some(output));
             }
