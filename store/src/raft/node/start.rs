@@ -219,6 +219,7 @@ pub(crate) async fn open(
         sweeper: Sweeper::new(opened.engine.clone(), config.timings.sweep_batch),
         frozen: false,
         deferred_jobs: VecDeque::new(),
+        failure: None,
         cache: ApplyCache::default(),
         prefetcher,
     };

@@ -49,6 +49,9 @@ pub(crate) struct Applier {
     /// Jobs that arrived while frozen. openraft submits one job and waits for it, so there is at
     /// most one.
     pub(crate) deferred_jobs: VecDeque<ApplyJob>,
+    /// Set if the engine has a new state that could not be loaded. The other fields may then
+    /// describe the old state, so nothing more is applied, and Raft stops at its next entry.
+    pub(crate) failure: Option<String>,
     /// In-memory cache of state records.
     pub(crate) cache: ApplyCache,
     /// Prefetches the keys that entries read. `None` when running inline, without threads.
@@ -102,7 +105,15 @@ fn invalid_data(message: impl Into<String>) -> io::Error {
 }
 
 impl Applier {
+    fn check_not_failed(&self) -> io::Result<()> {
+        match &self.failure {
+            Some(failure) => Err(io::Error::other(failure.clone())),
+            None => Ok(()),
+        }
+    }
+
     fn apply(&mut self, mut entries: Vec<Entry>) -> io::Result<()> {
+        self.check_not_failed()?;
         // Skip the entries that a replaced state already contains.
         let applied_index = self.applied.borrow().index;
         entries.retain(|entry| types::pos(entry.log_id).index > applied_index);
@@ -249,6 +260,14 @@ impl Applier {
     }
 
     fn install_snapshot(&mut self, meta: &SnapshotMeta, dir: &std::path::Path) -> io::Result<()> {
+        self.check_not_failed()?;
+        // A rebuild has overtaken this snapshot. Its state is durable, so Raft may purge the log.
+        if types::pos_or_zero(meta.last_log_id).index < self.applied.borrow().index {
+            if let Err(error) = std::fs::remove_dir_all(dir) {
+                tracing::warn!(%error, dir = %dir.display(), "cannot remove an obsolete snapshot");
+            }
+            return Ok(());
+        }
         self.sink.on_auth_changing();
         let mark = self.engine.replace_from(dir).map_err(io::Error::other)?;
         if mark.pos != types::pos_or_zero(meta.last_log_id) {
@@ -272,7 +291,10 @@ impl Applier {
             "a state at {:?} replaces the one at entry {applied}",
             mark.pos
         );
-        self.on_state_replaced(&mark)?;
+        // Raft does not see this error, unlike one from `install_snapshot`.
+        self.on_state_replaced(&mark).inspect_err(|error| {
+            self.failure = Some(format!("cannot load the rebuilt state: {error}"));
+        })?;
         Ok(mark.pos.index)
     }
 
@@ -352,8 +374,9 @@ impl Applier {
                 let _ = done.send(());
             }
             ApplyJob::Freeze { done } => {
-                self.frozen = true;
-                drop(done.send(Ok(self.applied.borrow().index)));
+                let result = self.check_not_failed();
+                self.frozen = result.is_ok();
+                drop(done.send(result.map(|()| self.applied.borrow().index)));
             }
             ApplyJob::Replace { dir, done } => drop(done.send(self.replace_state(&dir))),
             ApplyJob::Thaw { done } => {
@@ -409,4 +432,113 @@ pub(crate) enum ApplyJob {
     Thaw {
         done: oneshot::Sender<io::Result<LogIndex>>,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use kontiki_base::ids::{MemberId, Revision, Term};
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::engine::sim::SimEngine;
+
+    struct NullSink;
+
+    impl ApplySink for NullSink {
+        fn on_applied(&self, _: AppliedBatch) {}
+        fn on_state_replaced(&self, _: Revision, _: Revision) {}
+    }
+
+    fn frozen_applier() -> Applier {
+        let engine: Arc<dyn Engine> = Arc::new(SimEngine::new());
+        Applier {
+            sweeper: Sweeper::new(engine.clone(), 1),
+            engine,
+            sink: Arc::new(NullSink),
+            pending: Arc::new(PendingProposals::new(MemberId::new(1), 1)),
+            applied: watch::Sender::default(),
+            membership: StoredMembership::default(),
+            alarms: watch::channel(Arc::from([])).0,
+            sweeping: watch::Sender::default(),
+            frozen: true,
+            deferred_jobs: VecDeque::new(),
+            failure: None,
+            cache: ApplyCache::default(),
+            prefetcher: None,
+        }
+    }
+
+    fn pos(index: u64) -> LogPos {
+        LogPos {
+            term: Term::new(1),
+            index: LogIndex::new(index),
+        }
+    }
+
+    fn checkpoint(scratch: &TempDir, index: u64, membership: &'static [u8]) -> PathBuf {
+        let engine = SimEngine::new();
+        let mark = AppliedMark {
+            pos: pos(index),
+            membership: Bytes::from_static(membership),
+        };
+        engine.commit(Batch::default(), mark).unwrap();
+        let dir = scratch.path().join(index.to_string());
+        engine.checkpoint(&dir).unwrap();
+        dir
+    }
+
+    fn submit<T>(
+        applier: &mut Applier,
+        make_job: impl FnOnce(oneshot::Sender<T>) -> ApplyJob,
+    ) -> oneshot::Receiver<T> {
+        let (done, reply) = oneshot::channel();
+        applier.handle_job(make_job(done));
+        reply
+    }
+
+    fn replace_and_thaw(applier: &mut Applier, dir: PathBuf) -> io::Result<LogIndex> {
+        let mut replaced = submit(applier, |done| ApplyJob::Replace { dir, done });
+        drop(submit(applier, |done| ApplyJob::Thaw { done }));
+        replaced.try_recv().unwrap()
+    }
+
+    #[test]
+    fn deferred_snapshot_is_installed_unless_rebuilt_state_is_newer() {
+        for (snapshot_index, expected) in [(5, 7), (9, 9)] {
+            let scratch = tempfile::tempdir().unwrap();
+            let mut applier = frozen_applier();
+            let dir = checkpoint(&scratch, snapshot_index, b"");
+            let meta = Box::new(SnapshotMeta {
+                last_log_id: types::log_id(pos(snapshot_index)),
+                last_membership: StoredMembership::default(),
+            });
+            let mut installed = submit(&mut applier, |done| ApplyJob::Install { meta, dir, done });
+            replace_and_thaw(&mut applier, checkpoint(&scratch, 7, b"")).unwrap();
+            installed.try_recv().unwrap().unwrap();
+            assert_eq!(*applier.applied.borrow(), pos(expected));
+            assert_eq!(applier.engine.flushed().pos, pos(expected));
+            assert_eq!(scratch.path().read_dir().unwrap().count(), 0);
+        }
+    }
+
+    #[test]
+    fn failed_rebuild_stops_applier_only_if_state_was_replaced() {
+        let scratch = tempfile::tempdir().unwrap();
+        let missing = scratch.path().join("missing");
+        let invalid_membership = checkpoint(&scratch, 7, b"\xff");
+        for (dir, stops, expected) in [(missing, false, 1), (invalid_membership, true, 7)] {
+            let mut applier = frozen_applier();
+            let entries = vec![Entry {
+                log_id: types::log_id(pos(1)).unwrap(),
+                payload: Payload::Blank,
+            }];
+            let mut applied = submit(&mut applier, |done| ApplyJob::Apply { entries, done });
+            replace_and_thaw(&mut applier, dir).unwrap_err();
+            assert_eq!(applied.try_recv().unwrap().is_err(), stops);
+            assert_eq!(applier.engine.applied().pos, pos(expected));
+            let mut retried = submit(&mut applier, |done| ApplyJob::Freeze { done });
+            assert_eq!(retried.try_recv().unwrap().is_err(), stops);
+        }
+    }
 }
