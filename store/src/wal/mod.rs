@@ -327,7 +327,8 @@ impl Wal {
     }
 
     /// Appends entries, which must directly follow the last entry. Each entry listed in `traced`
-    /// gets a span for the fsync in its trace.
+    /// gets a span for the fsync in its trace. An entry that does not [fit](Self::fits) stops the
+    /// WAL.
     pub async fn append(
         &self,
         entries: Vec<WalEntry>,
@@ -339,10 +340,11 @@ impl Wal {
             .map(|e| e.body.len())
             .find(|body_len| !writer::fits(*body_len, self.segment_bytes));
         if let Some(bytes) = too_large {
-            return callback(Err(WalError::EntryTooLarge {
-                bytes,
-                segment: self.segment_bytes,
-            }));
+            // The caller may append more before it sees the error. As after an I/O error, all these
+            // entries are queued in order, and the writer fails them.
+            let segment = self.segment_bytes;
+            let error = WalError::EntryTooLarge { bytes, segment };
+            self.shared.fail(Failure::new(&error.to_string()));
         }
         let id = self.shared.append(&entries);
         self.submit(WriteOp::Append { entries, traced }, id, callback)

@@ -758,21 +758,23 @@ async fn recovered_entries_survive_later_power_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn oversized_entry_is_rejected_without_stopping_wal() {
-    let wal = open_sim(&SimDisk::new(), 1).unwrap();
-    let entry = |size| {
+async fn oversized_entry_fails_the_appends_behind_it() {
+    let disk = SimDisk::new();
+    let wal = open_sim(&disk, 1).unwrap();
+    let entry = |index, size| {
         Op::Append(vec![WalEntry {
-            pos: pos(1, 1),
+            pos: pos(1, index),
             kind: 0,
             body: Bytes::from(vec![0; size]),
         }])
     };
-    assert!(matches!(
-        submit(&wal, entry(SEGMENT_BYTES as usize))
-            .await
-            .await
-            .unwrap(),
-        Err(WalError::EntryTooLarge { .. })
-    ));
-    submit(&wal, entry(8000)).await.await.unwrap().unwrap();
+    submit(&wal, entry(1, 8000)).await.await.unwrap().unwrap();
+    let oversized = submit(&wal, entry(2, SEGMENT_BYTES as usize)).await;
+    let behind = submit(&wal, entry(3, 1)).await;
+    for result in [oversized, behind] {
+        let error = result.await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("does not fit"), "{error}");
+    }
+    wal.close().await;
+    assert_eq!(open_sim(&disk, 2).unwrap().status().last, pos(1, 1));
 }
