@@ -101,7 +101,7 @@ stage() {
   while read -r file; do
     path=$destination/$file
     [ ! -d "$path" ] || die "cannot install $path: it is a directory"
-    { make_directory "${path%/*}" && cp "$work/tree/$file" "$path$staged"; } ||
+    { make_directory "${path%/*}" && cp "$work/tree/$file" "$path$staged" && sync "$path$staged"; } ||
       die "cannot write $path; check the permissions and the free space, or choose another --prefix"
   done <"$work/files"
   for binary in kontiki ${with_runtime:+containerd runc}; do
