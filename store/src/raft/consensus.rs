@@ -119,6 +119,9 @@ pub trait ApplySink: Send + Sync + 'static {
     /// revision.
     fn on_state_replaced(&self, revision: Revision, compact: Revision);
 
+    /// Called before [`Self::on_state_replaced`] if the old state had diverged from the cluster's.
+    fn on_rebuilt(&self) {}
+
     /// Called with all active alarms, before the request that raised or cleared one gets its reply.
     fn on_alarms_changed(&self, _alarms: &[Alarm]) {}
 

@@ -70,6 +70,10 @@ impl ApplySink for ApplyFanout {
             .on_state_replaced(StoreRevisions { revision, compact });
     }
 
+    fn on_rebuilt(&self) {
+        self.hub.on_rebuilt();
+    }
+
     fn on_alarms_changed(&self, active: &[Alarm]) {
         self.apply_status.set_alarms(active);
     }

@@ -156,7 +156,7 @@ pub struct WatchHub {
     history: Mutex<History>,
     wake: Notify,
     dispatched: watch::Sender<Revision>,
-    rewinds: AtomicU64,
+    rebuilds: AtomicU64,
     stream_queue_len: usize,
     metrics: Arc<Metrics>,
 }
@@ -201,7 +201,7 @@ impl WatchHub {
             }),
             wake: Notify::new(),
             dispatched: watch::Sender::new(revisions.revision),
-            rewinds: AtomicU64::new(0),
+            rebuilds: AtomicU64::new(0),
             stream_queue_len: limits.stream_queue,
             metrics,
         })
@@ -229,10 +229,14 @@ impl WatchHub {
         self.history.lock().revisions
     }
 
-    /// Returns how often the store's revision has gone backwards. That happens only when a member
-    /// that has diverged is rebuilt.
-    pub(super) fn rewinds(&self) -> u64 {
-        self.rewinds.load(Ordering::Acquire)
+    /// Ends all streams once [`Self::on_state_replaced`] wakes them.
+    pub fn on_rebuilt(&self) {
+        self.rebuilds.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns how often this member has been rebuilt because its data had diverged.
+    pub(super) fn rebuilds(&self) -> u64 {
+        self.rebuilds.load(Ordering::Acquire)
     }
 
     /// Returns the batches that hold the revisions from `from` to `until`, or `None` if the ring no
@@ -264,14 +268,11 @@ impl WatchHub {
     }
 
     /// Handles a replacement of the whole state. All streams are evicted, and continue from their
-    /// positions in the new history. If the revision goes backwards, they end instead.
+    /// positions in the new history.
     pub fn on_state_replaced(&self, revisions: StoreRevisions) {
         let mut registry = self.registry.lock();
         {
             let mut history = self.history.lock();
-            if revisions.revision < history.revisions.revision {
-                self.rewinds.fetch_add(1, Ordering::Release);
-            }
             history.revisions = revisions;
             history.ring.clear(revisions.revision);
             registry.next_seq = history.ring.next_seq();

@@ -105,8 +105,8 @@ pub struct WatchSession {
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
     subscription: Subscription,
-    /// [`WatchHub::rewinds`] when the stream was created.
-    rewinds: u64,
+    /// [`WatchHub::rebuilds`] when the stream was created.
+    rebuilds: u64,
     watchers: BTreeMap<WatchId, Watcher>,
     next_id: i64,
     /// The watch ID at which the round-robin search for a watch to catch up starts.
@@ -135,7 +135,7 @@ impl WatchSession {
         progress_mode: ProgressMode,
     ) -> Self {
         let subscription = hub.subscribe();
-        let rewinds = hub.rewinds();
+        let rebuilds = hub.rebuilds();
         let dispatched = hub.subscribe_dispatched();
         metrics.watch_streams.inc();
         Self {
@@ -145,7 +145,7 @@ impl WatchSession {
             env,
             metrics,
             subscription,
-            rewinds,
+            rebuilds,
             watchers: BTreeMap::new(),
             next_id: 0,
             next_to_catch_up: WatchId::ZERO,
@@ -257,12 +257,11 @@ impl WatchSession {
     ///
     /// # Errors
     /// [`KvError::Corrupt`] if the engine cannot be read, [`KvError::Stopped`] if reads have been
-    /// shut down, or [`KvError::Compacted`] if the store's revision has gone backwards. Each ends
-    /// the stream.
+    /// shut down, or [`KvError::Compacted`] if this member has been rebuilt. Each ends the stream.
     pub async fn next(&mut self) -> Result<Option<WatchOutput>, KvError> {
         loop {
-            if self.hub.rewinds() != self.rewinds {
-                // The watches would skip the revisions that are used again. This error makes a
+            if self.hub.rebuilds() != self.rebuilds {
+                // The client may hold data that only this member had. This error makes the
                 // client list again, instead of resuming from a history that no longer exists.
                 let compact = self.hub.revisions().revision;
                 return Err(KvError::Compacted { compact });

@@ -272,12 +272,13 @@ async fn watch_catches_up_after_state_is_replaced() {
 }
 
 #[tokio::test]
-async fn stream_ends_when_state_is_replaced_with_lower_revision() {
+async fn stream_ends_when_its_member_is_rebuilt() {
     let member = test_member();
     let lower = put(&member, "a", "1").await;
     let mut session = member.service.watch(NO_PROGRESS);
     session.create(spec(KeyRange::single("a"), 0));
     drain(&mut session, WatchId::ZERO, put(&member, "a", "2").await).await;
+    member.service.hub.on_rebuilt();
     member.service.hub.on_state_replaced(StoreRevisions {
         revision: lower,
         compact: kontiki_mvcc::NEVER_COMPACTED,

@@ -291,6 +291,7 @@ impl Applier {
             "a state at {:?} replaces the one at entry {applied}",
             mark.pos
         );
+        self.sink.on_rebuilt();
         // Raft does not see this error, unlike one from `install_snapshot`.
         self.on_state_replaced(&mark).inspect_err(|error| {
             self.failure = Some(format!("cannot load the rebuilt state: {error}"));
