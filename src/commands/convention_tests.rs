@@ -117,6 +117,10 @@ fn every_duration_has_the_same_notation() {
             // The flags have different ranges.
             let accepts_any = |values: &[&str]| values.iter().any(|value| accepts(arg, value));
             let is_uniform = match (name, placeholder) {
+                // Seconds in place of days would do harm here, so these need a unit.
+                ("history-retention" | "volume-trash-retention" | "certificate-lifetime", _) => {
+                    accepts(arg, "0.5d12h") && !accepts(arg, "60")
+                }
                 (_, "DURATION") => {
                     accepts_any(&["0d0.5m", "0.5d12h"]) && accepts_any(&["60", "1000000000"])
                 }

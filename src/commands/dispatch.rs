@@ -72,7 +72,9 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::HoldFault => kontiki_node::faults::holder::run(terminated()).await?,
         Command::Image(args) => import::run(args).await?,
         Command::Snapshot(args) => snapshot::run(*args).await?,
-        Command::SupportBundle(args) => Box::pin(support_bundle::run(&args)).await?,
+        Command::SupportBundle(args) => {
+            Box::pin(support_bundle::run(&args, parse::setting_names())).await?
+        }
         Command::Completion { shell } => completion::run(shell),
         Command::Version(args) => version::run(&args).await?,
     }

@@ -12,7 +12,6 @@ use kontiki_tools::support_bundle::{self, Host};
 
 use super::cluster::ClusterArgs;
 use super::version::Version;
-use super::{parse, settings};
 
 /// Arguments of `kontiki support-bundle`.
 #[derive(Debug, Args)]
@@ -36,13 +35,11 @@ pub(crate) struct SupportBundleArgs {
 }
 
 /// Runs the command. It succeeds if it has written an archive, however incomplete.
-pub(crate) async fn run(args: &SupportBundleArgs) -> Result<()> {
+pub(crate) async fn run(args: &SupportBundleArgs, known_settings: Vec<String>) -> Result<()> {
     let host = Host {
         version: Version::client().to_string(),
         config: args.config.clone(),
-        is_setting: |section, name| {
-            settings::find_flag(&parse::section_command(section), name).is_ok()
-        },
+        known_settings,
         log_dir: args.cluster.data_dir().join("log"),
     };
     let kube = args.cluster.select().map(|(kube, _)| kube);

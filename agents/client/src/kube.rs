@@ -99,6 +99,11 @@ impl KubeClient {
             .collect()
     }
 
+    /// Loads the credentials now instead of for the first request.
+    pub async fn load_credentials(&self) -> Result<()> {
+        self.connector.credentials().await.map(drop)
+    }
+
     pub fn server_count(&self) -> usize {
         self.connector.servers.len()
     }

@@ -9,6 +9,8 @@ use kontiki_apiserver::HistorySettings;
 use kontiki_control::quantity;
 use kontiki_machinery::duration_flags::{parse_duration, parse_interval};
 
+use super::machine::require_unit;
+
 const HEADING: &str = "Object history";
 const MIN_BYTES: u64 = 1 << 20;
 /// Every snapshot contains the history, so the default stays small even on a large disk.
@@ -33,7 +35,7 @@ pub struct HistoryArgs {
 pub(super) fn parse_retention(text: &str) -> Result<Duration> {
     match parse_duration(text)? {
         Duration::ZERO => Ok(Duration::ZERO),
-        _ => Ok(parse_interval(text)?),
+        _ => Ok(parse_interval(require_unit(text)?)?),
     }
 }
 

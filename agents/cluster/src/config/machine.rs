@@ -32,7 +32,7 @@ pub struct MachineArgs {
 
     /// Lifetime of the certificates that this server signs. They are renewed after a third of it.
     /// Installed servers only [default: 7d]
-    #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_certificate_lifetime)]
     #[arg(help_heading = heading::CERTIFICATES)]
     pub(crate) certificate_lifetime: Option<i64>,
 
@@ -106,6 +106,19 @@ pub fn parse_lifetime(text: &str) -> anyhow::Result<i64> {
         .ok()
         .filter(|seconds| (60..=MAX_LIFETIME_SECS).contains(seconds));
     seconds.ok_or_else(|| anyhow!("{text} is not between 1m and 3650d"))
+}
+
+fn parse_certificate_lifetime(text: &str) -> anyhow::Result<i64> {
+    parse_lifetime(require_unit(text)?)
+}
+
+/// Rejects a bare number where it is likely to mean days, and seconds would do harm.
+pub(super) fn require_unit(text: &str) -> anyhow::Result<&str> {
+    anyhow::ensure!(
+        text.parse::<u64>().is_err(),
+        "the duration needs a unit, as in {text}d"
+    );
+    Ok(text)
 }
 
 /// Validates a subject alternative name. IP addresses are normalized to the form that is read back

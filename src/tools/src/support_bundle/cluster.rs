@@ -9,7 +9,7 @@ use kontiki_server::status::report::STATUS_PATH;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::part::Part;
+use super::part::{Part, before};
 use super::summary::{RESOURCES, summarize};
 
 /// The files of each server besides its version. The status includes members and elections.
@@ -26,7 +26,13 @@ const SERVER_FILES: [(&str, &str); 7] = [
 const PAGE_SIZE: &str = "250";
 
 pub(super) async fn collect(kube: Result<KubeArgs>, deadline: Instant) -> Vec<Part> {
-    let servers = match kube.and_then(|kube| kube.connect()) {
+    let connect = async {
+        let client = kube?.connect()?;
+        // Otherwise each request would run a failing credential plugin again.
+        client.load_credentials().await?;
+        Ok(client)
+    };
+    let servers = match before(deadline, connect).await {
         Ok(client) => client.each_server(),
         Err(error) => return vec![Part::missing("cluster", error)],
     };

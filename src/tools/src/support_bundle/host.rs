@@ -31,8 +31,8 @@ pub struct Host {
     /// The version of this binary.
     pub version: String,
     pub config: PathBuf,
-    /// Returns whether a section of the configuration file has a setting of this name.
-    pub is_setting: fn(&str, &yaml_serde::Value) -> bool,
+    /// The names of all settings that the configuration file can have.
+    pub known_settings: Vec<String>,
     /// The log directory of `kontiki up`, which need not exist.
     pub log_dir: PathBuf,
 }
@@ -71,7 +71,16 @@ impl Host {
         }
         let file = match before(deadline, read_config(self.config.clone())).await {
             Ok(file) => file,
-            Err(error) => return vec![Part::missing("host/config.json", error)],
+            Err(error) => {
+                let mut parts =
+                    join_all(SECTIONS.map(|name| collect_journal(name, deadline))).await;
+                parts.push(Part::missing("host/config.json", error));
+                parts.push(Part::missing(
+                    "host/doctor.json",
+                    anyhow!("it needs the configuration"),
+                ));
+                return parts;
+            }
         };
         let sections = SECTIONS
             .into_iter()
@@ -80,7 +89,7 @@ impl Host {
             .clone()
             .map(|(name, _)| collect_journal(name, deadline));
         let config = Part::collect("host/config.json", deadline, async |part: &mut Part| {
-            let public = sections.map(|(name, settings)| (name, self.hide_secrets(name, settings)));
+            let public = sections.map(|(name, settings)| (name, self.hide_secrets(settings)));
             part.append(serde_json::to_vec(&BTreeMap::from_iter(public))?)
         });
         let (doctor, config, mut parts) = tokio::join!(doctor, config, join_all(journals));
@@ -89,11 +98,11 @@ impl Host {
     }
 
     /// Settings name the files that hold keys, but an unknown setting can hold anything.
-    fn hide_secrets(&self, section: &str, settings: &Settings) -> Settings {
+    fn hide_secrets(&self, settings: &Settings) -> Settings {
         let mut settings = settings.clone();
         for (name, value) in &mut settings {
-            let is_token = name.as_str().is_some_and(|name| name.ends_with("token"));
-            if is_token || !(self.is_setting)(section, name) {
+            let name = name.as_str().unwrap_or_default();
+            if name.ends_with("token") || !self.known_settings.iter().any(|known| known == name) {
                 *value = REDACTED.into();
             }
         }

@@ -17,14 +17,15 @@ const PATTERNS: [&str; 9] = [
     r"eyJ[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*",
     r"((?:server|agent|admin|user)\.)[A-Za-z0-9_-]{64,}",
     // The user and password in a URL, and an Authorization header.
-    r#"(://)[^/\s"]+@"#,
+    r#"(://)(?:[^/\s":]+:[^\s"]*|[^/\s"]+)@"#,
     r"(?i)((?:bearer|basic) )[a-z0-9._~+/=-]{8,}",
     // A value whose name gives it away.
-    r#"(?ix)((?:passw(?:or)?d|secret|token|credential|signature|(?:api|access|private|secret).?key)
+    r#"(?ix)((?:passw(?:or)?d|secret|token|credential|signature|(?-u:\b)(?:pass|passphrase|sig)
+        |(?:api|access|private|secret).?key)
         \\?"?\ ?[=:]\ ?) (?:\\".*?\\"|"(?:\\.|[^"\\])*"|'[^']*'|\S+)"#,
-    // The rest of a message that quotes a probe, a hook, a container's command or a field's value.
-    r"(?sx)(probe\ (?:failed|warning|errored)|\ output=|PostStartHookError|exec:|Invalid\ value:)
-        .*[^\n]",
+    // The rest of a message that quotes a program's output, a command, a variable or a field.
+    r"(?sx)(probe\ (?:failed|warning|errored)|\ output=|PostStartHookError|exec:|Invalid\ value:
+        |environment\ variable|credential\ provider) .*[^\n]",
 ];
 
 static REGEXES: LazyLock<[Regex; PATTERNS.len()]> =
@@ -99,6 +100,11 @@ mod tests {
             "rejected eyJhbGci.eyJzdWIi.PLANTED",
             &format!("--token agent.{}", "PLANTED".repeat(15)),
             "cannot reach https://jane:a@PLANTED@example.com/",
+            "https://jane:PLANTED/x@example.com",
+            "mount -o user=a,pass=PLANTED",
+            "https://example.com/?sv=1&sig=PLANTED",
+            r#"environment variable value can't contain null(\x00): "A=PLANTED""#,
+            "credential provider /bin/a: exit status 1: PLANTED",
             "Authorization: Bearer PLANTED12",
             "AWS_SECRET_ACCESS_KEY=PLANTED",
             r#"{"password": "a \" PLANTED"}"#,
