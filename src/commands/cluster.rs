@@ -11,8 +11,8 @@ use kontiki_local::local_cluster::layout::{Layout, State};
 #[derive(Debug, Args)]
 #[command(mut_arg("namespace", |arg| arg.hide(true)))]
 pub(crate) struct ClusterArgs {
-    /// Data directory of the cluster, as given to `kontiki up` [default: KONTIKI_DATA_DIR or
-    /// ~/.kontiki, if KUBECONFIG is not set and that cluster is running]
+    /// Data directory of the cluster, as given to `kontiki up` [default: KONTIKI_DATA_DIR,
+    /// otherwise ~/.kontiki if KUBECONFIG is not set and that cluster is running]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
@@ -36,7 +36,8 @@ impl ClusterArgs {
         };
         let up = KubeArgs::local(layout.kubeconfig());
         let is_running = |state: &State| state.supervisor != 0;
-        if self.data_dir.is_none() && kubeconfig_variable().is_some() {
+        let is_default = self.data_dir.is_none() && layout.dir == default_data_dir();
+        if is_default && kubeconfig_variable().is_some() {
             let state = self.kube.is_same_cluster(&up).then(|| layout.load());
             return Ok((
                 self.kube.clone(),
@@ -51,9 +52,7 @@ impl ClusterArgs {
                 }
                 Ok((up, Some(state)))
             }
-            _ if self.data_dir.is_none() && layout.dir == default_data_dir() => {
-                Ok((self.kube.clone(), None))
-            }
+            _ if is_default => Ok((self.kube.clone(), None)),
             Some(_) => bail!("the cluster in {dir} is stopped: start it with `kontiki up`"),
             None => bail!("there is no cluster in {dir}: start one with `kontiki up`"),
         }

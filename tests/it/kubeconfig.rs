@@ -47,11 +47,12 @@ clusters: [{name: c, cluster: {server: 'https://prod.invalid', certificate-autho
 users: [{name: u}]";
     std::fs::create_dir(cluster.file(".kube")).unwrap();
     std::fs::write(&other, config).unwrap();
+    std::os::unix::fs::symlink(".", cluster.file(".kontiki")).unwrap();
     let run = |kubeconfig: &Path, args: &[&str]| {
         let output = Command::new(kontiki_binary())
             .args(args)
             .env("HOME", cluster.file(""))
-            .env("KONTIKI_DATA_DIR", cluster.file(""))
+            .env_remove("KONTIKI_DATA_DIR")
             .env("KUBECONFIG", kubeconfig)
             .output()
             .unwrap();
@@ -67,6 +68,16 @@ users: [{name: u}]";
     let [stdout, stderr] = run(Path::new(""), &["status"]);
     assert!(stdout.contains("PID"), "{stderr}");
     assert!(stderr.contains("add --context prod"), "{stderr}");
+    let output = Command::new(kontiki_binary())
+        .arg("status")
+        .env("KUBECONFIG", &other)
+        .env("KONTIKI_DATA_DIR", cluster.file(""))
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("PID"),
+        "{output:?}"
+    );
     let dir = format!("--data-dir={}", cluster.file("").display());
     for [stdout, stderr] in [
         run(&cluster.file("kubeconfig"), &["status"]),
