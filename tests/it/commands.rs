@@ -17,7 +17,10 @@ use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::ports::free_ports;
 use kontiki_tests::stores::{StoreCluster, StoreKind};
 use kontiki_tests::{Output, run};
+use kontiki_wait::blocking::eventually;
 use kontiki_wait::until_ok;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -209,6 +212,43 @@ fn peer_port_in_use_is_reported_with_the_cause() {
     assert!(code == 1 && output.contains("in use"), "{code}, {output}");
 }
 
+#[test]
+fn store_shuts_down_cleanly_as_soon_as_it_listens() {
+    let dir = tempfile::tempdir().unwrap();
+    let peer = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let mut command = Command::new(kontiki_binary());
+    command
+        .args(["store", "--listen-client-urls=http://127.0.0.1:0"])
+        .args([
+            "--log-level=error",
+            "--listen-peer-urls",
+            &peer,
+            "--data-dir",
+        ])
+        .arg(dir.path());
+    let mut store = KillOnDrop(command.spawn().unwrap());
+    eventually("the store listens", || {
+        std::net::TcpStream::connect(&peer).is_ok()
+    });
+    kill(Pid::from_raw(store.0.id().cast_signed()), Signal::SIGTERM).unwrap();
+    eventually("the store exits", || store.0.try_wait().unwrap().is_some());
+    assert_eq!(store.0.wait().unwrap().code(), Some(0));
+}
+
+#[test]
+fn bash_completes_the_flags_of_a_command() {
+    let script = r#"source <("$0" completion bash)
+        COMP_WORDS=(kontiki support-bundle --time) COMP_CWORD=2
+        _kontiki kontiki --time support-bundle
+        echo "${COMPREPLY[@]}""#;
+    let mut bash = Command::new("bash");
+    bash.args(["-c", script]).arg(kontiki_binary());
+    assert_eq!(
+        run(&mut bash, kontiki_wait::TIMEOUT).expect_ok(),
+        "--timeout\n"
+    );
+}
+
 /// Neither `store verify` nor a second member opens the data directory of a running member.
 #[test]
 fn data_dir_in_use_is_rejected() {
@@ -277,16 +317,10 @@ fn member_commands_list_add_update_and_remove() {
         added.contains("http://127.0.0.1:9"),
         "the output should explain how to start the member: {added}"
     );
-    let listed = member(&["list"]).expect_ok();
-    let line = listed
-        .lines()
-        .find(|line| line.contains("http://127.0.0.1:9"))
-        .expect("the new member should be listed");
-    let id = line
-        .split(|c: char| !c.is_ascii_hexdigit())
-        .find(|word| word.len() > 10)
-        .expect("the line should contain a member ID")
-        .to_owned();
+    let listed = member(&["list", "-o", "json"]).expect_ok();
+    let members: Vec<serde_json::Value> = serde_json::from_str(&listed).unwrap();
+    let learner = members.iter().find(|member| member["isLearner"] == true);
+    let id = learner.unwrap()["id"].as_str().unwrap().to_owned();
     let early_promote = member(&["promote", &id]);
     assert!(
         !early_promote.success && early_promote.stderr.contains("in sync with leader"),

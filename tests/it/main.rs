@@ -44,6 +44,7 @@ mod services;
 mod sessions;
 mod sleeps;
 mod status;
+mod support_bundle;
 mod tidy;
 mod tracing;
 mod undo;

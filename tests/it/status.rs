@@ -139,6 +139,15 @@ fn check_console_is_read_only_and_needs_token(cluster: &Cluster) {
     assert_eq!(codes, [200, 401, 200, 405].map(Some));
 }
 
+fn check_server_reports_its_build(cluster: &Cluster) {
+    let output = cluster.kontiki(&["version", "-o", "json"]).expect_ok();
+    let versions: serde_json::Value = serde_json::from_str(&output).unwrap();
+    assert_ne!(versions["client"]["profile"], "unknown");
+    for field in ["commit", "profile"] {
+        assert_eq!(versions["server"][field], versions["client"][field]);
+    }
+}
+
 #[test]
 fn status_reports_problems_with_one_of_three_servers_up() {
     if !have("kubectl") {
@@ -154,6 +163,8 @@ fn status_reports_problems_with_one_of_three_servers_up() {
     check_alert_and_dashboard_metrics_exist(&cluster);
     check_upstream_dashboards_have_data(&cluster);
     check_console_is_read_only_and_needs_token(&cluster);
+    check_server_reports_its_build(&cluster);
+    crate::support_bundle::check_healthy_cluster(&cluster);
     assert!(
         cluster
             .kubectl(&["get", "--raw", "/console", "--as=bob"])
@@ -183,6 +194,7 @@ fn status_reports_problems_with_one_of_three_servers_up() {
         "--kubeconfig",
         cluster.file("kubeconfig").to_str().unwrap(),
     ]);
+    crate::support_bundle::check_hanging_cluster(&cluster);
     signal("-CONT");
     for expected in [
         "server-1 reaches 1 of 3 voters",

@@ -176,6 +176,7 @@ fn change_is_shown_and_undone_without_losing_later_ones() {
         "history secret/s".to_owned(),
         "history secret/s -o json".to_owned(),
         format!("diff --since {before}"),
+        format!("diff --since {before} -o json"),
         format!("get secrets --at {before} -o yaml"),
         format!("get secret s --at {before} -o json"),
     ] {
