@@ -17,16 +17,19 @@ pub(crate) struct ContainerArgs {
     /// Resolver configuration that pods inherit and to which cluster DNS forwards [default: this
     /// machine's resolvers]
     #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = "Containers")]
     resolv_conf: Option<PathBuf>,
 
     /// Give containers without a seccomp profile the runtime's default profile
     #[arg(long, value_name = "BOOL", num_args = 0..=1)]
     #[arg(require_equals = true, default_missing_value = "true")]
+    #[arg(help_heading = "Containers")]
     seccomp_default: Option<bool>,
 
     /// Maximum number of processes and threads in each new pod [default: no limit]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     #[arg(value_parser = clap::value_parser!(i32).range(-1..=MAX_PIDS))]
+    #[arg(help_heading = "Containers")]
     pod_max_pids: Option<i32>,
 }
 

@@ -78,7 +78,7 @@ pub struct UndoArgs {
     pub(super) show_secrets: bool,
 
     /// Maximum time to wait for the deletion to finish, and for each object to be accepted
-    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_interval)]
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_interval)]
     pub(super) timeout: Duration,
 
     #[command(flatten)]
