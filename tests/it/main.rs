@@ -42,6 +42,7 @@ mod retried_creates;
 mod sdk;
 mod services;
 mod sessions;
+mod signals;
 mod sleeps;
 mod status;
 mod support_bundle;

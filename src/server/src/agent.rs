@@ -23,7 +23,7 @@ use kontiki_node::runtime::PodRuntime;
 use kontiki_node::runtime::cri::CriRuntime;
 use kontiki_node::runtime::hollow::{HollowOptions, HollowRuntime, JOURNAL_FILE};
 use kontiki_node::{NodeAgent, NodeConfig, NodePolicy};
-use kontiki_proto::env::{SystemEnv, terminated};
+use kontiki_proto::env::{SystemEnv, terminated, watch_termination};
 use kontiki_proto::revocation::RevokedKeys;
 use tokio::sync::Notify;
 
@@ -139,6 +139,7 @@ async fn serve(
     node_ip: IpAddr,
     revoked_keys: RevokedKeys,
 ) -> Result<()> {
+    let termination = watch_termination();
     let cluster = tokio::select! {
         cluster = initial_network(&args, &api) => cluster?,
         () = terminated() => return Ok(()),
@@ -187,7 +188,7 @@ async fn serve(
     let registered = Arc::clone(&config.policy.registered);
     tokio::select! {
         never = mark_registered(&registered, &data_dir), if args.tls.installed => match never {},
-        result = NodeAgent::run(config, terminated()) => result.context("cannot start the agent"),
+        result = NodeAgent::run(config, termination) => result.context("cannot start the agent"),
         never = crate::memory::keep_returning_free_pages() => match never {},
         Err(error) = confirm_network(&api, &data_dir, &cluster) => Err(error),
     }

@@ -32,7 +32,7 @@ use kontiki_cluster::lifecycle::{data_format, network, supersession};
 use kontiki_cluster::store::config::member_config;
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_control::cluster_state::Settings;
-use kontiki_proto::env::{SystemEnv, terminated};
+use kontiki_proto::env::{SystemEnv, terminated, watch_termination};
 use kontiki_store::raft::RaftStatus;
 use kontiki_store::server::StoreHandle;
 use tokio::sync::watch;
@@ -110,6 +110,8 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
         collector.initial_state(&security.key_names()),
     )?;
     let member = async {
+        // Remembers a signal that arrives between two phases of the startup.
+        let termination = watch_termination();
         let format_ready = wait_for_format(&args, &store).await;
         if !matches!(format_ready, Ok(true)) {
             monitor.shut_down_with(store).await;
@@ -123,7 +125,7 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
         let lifecycle =
             ServerLifecycle::new(&args, installed, &store, store_cas, backups, &monitor)?;
         if args.machine.witness {
-            witness::run(lifecycle, store, collector).await
+            witness::run(lifecycle, store, collector, termination).await
         } else {
             Box::pin(serve(
                 env,
@@ -132,6 +134,7 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
                 security,
                 collector,
                 known_network,
+                termination,
             ))
             .await
         }
@@ -164,6 +167,7 @@ async fn serve(
     security: SecurityConfig,
     collector: Collector<'_>,
     known_network: watch::Sender<Option<ClusterNetwork>>,
+    termination: impl Future<Output = ()>,
 ) -> Result<()> {
     let args = collector.args;
     let memory = &collector.memory;
@@ -256,7 +260,7 @@ async fn serve(
     };
     let outcome = tokio::select! {
         () = collector.run(monitor, Some(parts)) => Ok(()),
-        () = terminated() => Ok(()),
+        () = termination => Ok(()),
         Err(reason) = publish_network(args, &store, (&known_network, &service_network)) => Err(reason),
         () = reload_on_hangup(&store) => Ok(()),
         () = lifecycle.run(Some(&api)) => Ok(()),

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use kontiki_cluster::lifecycle::records::{Records, SERVERS_PREFIX, ServerRecord, server_key};
-use kontiki_proto::env::terminated;
 use kontiki_store::server::StoreHandle;
 use tokio::sync::watch;
 
@@ -20,10 +19,11 @@ pub(crate) async fn run(
     lifecycle: ServerLifecycle<'_>,
     store: StoreHandle,
     collector: Collector<'_>,
+    termination: impl Future<Output = ()>,
 ) -> Result<()> {
     let monitor = lifecycle.monitor;
     tokio::select! {
-        () = terminated() => {}
+        () = termination => {}
         () = reload_on_hangup(&store) => {}
         () = lifecycle.run(None) => {}
         () = collector.run(monitor, None) => {}
