@@ -70,7 +70,12 @@ pub(crate) async fn run(args: &ClusterArgs) -> Result<()> {
     } else {
         measure_existing(args).await?
     };
-    args.output.print(&reports, || report::table(&reports))?;
+    if args.output.is_json() {
+        // On one line, as released: scripts collect several runs in one file.
+        println!("{}", serde_json::to_string(&reports)?);
+    } else {
+        println!("{}", report::table(&reports));
+    }
     if let Some((mut file, report)) = chart_file.zip(reports.first()) {
         file.set_len(0)
             .and_then(|()| file.write_all(report.chart().as_bytes()))
