@@ -90,11 +90,11 @@ impl Etcd {
             _dir: temp_dir,
             endpoint,
         };
-        let client = tonic::transport::Endpoint::try_from(client_url).unwrap();
-        until_ok("etcd starts", async || client.connect().await).await;
-        if let Err(error) = etcd.verify_identity(peer_url, data_dir).await {
-            panic!("the server on this port is not the etcd that the test started: {error}");
-        }
+        // etcd listens before it creates its data directory.
+        until_ok("the server on this port is the test's etcd", async || {
+            etcd.verify_identity(peer_url, data_dir).await
+        })
+        .await;
         etcd
     }
 

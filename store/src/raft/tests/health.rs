@@ -33,11 +33,12 @@ fn alarms(engine: &SimEngine) -> Vec<Alarm> {
 }
 
 async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..6_000 {
+    // An alarm can be cleared after a few round trips, so look at every tick of the clock.
+    for _ in 0..60_000 {
         if condition() {
             return;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
     panic!("timed out waiting until {description}");
 }
