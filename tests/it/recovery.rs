@@ -44,7 +44,7 @@ fn install_checks_every_file_before_it_saves_anything() {
         ),
         (
             "--authentication-token-webhook-config-file bad",
-            "not a valid webhook kubeconfig",
+            "bad is not a valid kubeconfig",
         ),
         (
             "--cluster-signing-cert-file bad --cluster-signing-key-file bad",
