@@ -12,7 +12,7 @@ check: ## Runs rustfmt, clippy and the quick tests
 	@.ci/prepare check
 	cargo verify check $(STEPS)
 
-test: ## Runs rustfmt, clippy, all tests and two chaos plans
+test: ## Runs rustfmt, clippy, the tests and two chaos plans
 	@.ci/prepare test
 	cargo verify test $(STEPS)
 

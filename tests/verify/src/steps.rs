@@ -109,9 +109,11 @@ const UPGRADES: &[Step] = &[
 
 #[rustfmt::skip]
 const SLOW_CHECKS: &[Step] = &[
-    // The tests that are marked `#[ignore = "release check: …"]`.
+    // The tests that .config/nextest.toml leaves out, and those that are marked
+    // `#[ignore = "release check: …"]`.
     step("slow-tests", &[
         BUILD,
+        "cargo nextest run --locked --workspace --ignore-default-filter -E 'not default()'",
         "cargo nextest run --locked --workspace --profile long --run-ignored only \
          -E 'test(/^(backups|dependencies|fitness|full_disk|identity|sdk::replicas)::/)' \
          -E 'test(/^sim::(backup_tests|kube::scenario_tests)::/)'",
@@ -133,6 +135,11 @@ const SLOW_CHECKS: &[Step] = &[
         "replay='chaos replay 5 --time 8s --nodes 3'",
         r#"expected=$("$target_dir/debug/kontiki" $replay)"#,
         r#"actual=$(kontiki $replay); diff <(echo "$expected") <(echo "$actual")"#,
+    ]),
+    // Some of these tests are ignored in an unoptimized build.
+    step("sim-tests", &[
+        OPTIMIZED,
+        "cargo nextest run --locked --release --package kontiki-chaos sim::tests::",
     ]),
     // The seeds are fixed, so that the result depends on the change and not on luck.
     step("sim-store", &[
