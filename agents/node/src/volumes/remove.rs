@@ -123,8 +123,8 @@ mod tests {
 
     impl Drop for MountGuard {
         fn drop(&mut self) {
-            // Ignore errors, so that they do not hide an earlier test failure.
-            let _ = umount2(&self.0, MntFlags::MNT_DETACH);
+            // Shared propagation can stack further mounts on this one.
+            while umount2(&self.0, MntFlags::MNT_DETACH).is_ok() {}
         }
     }
 

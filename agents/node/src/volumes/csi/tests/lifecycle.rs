@@ -385,6 +385,9 @@ async fn read_write_once_pod_counts_the_mounts_of_an_earlier_version() {
         assert!(error.contains("already in use by another pod"), "{error}");
         crate::volumes::release(&f.root_dir, "p").await.unwrap();
         f.prepare(&pod("q")).await.unwrap();
+        for name in ["other", "q"] {
+            crate::volumes::release(&f.root_dir, name).await.unwrap();
+        }
     }
 }
 
