@@ -5,8 +5,8 @@ use std::path::Path;
 
 /// Each example's page, and the file name in its first line.
 const EXAMPLES: [(&str, &str); 2] = [
-    ("../docs/grpc.md", "hello.rs"),
-    ("../docs/grpc-clients.md", "controller.rs"),
+    ("../docs/how-to/grpc.md", "hello.rs"),
+    ("../docs/how-to/grpc-clients.md", "controller.rs"),
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -18,7 +18,7 @@ flags of `kontiki` itself work with every command.
 const CONFIGURATION_INTRO: &str = "# Configuration reference
 
 These are the keys of `/etc/kontiki/config.yaml`, generated from the command definitions. Each key \
-has the name of a flag. [Installation](../installation.md#configuration-file) explains how the \
+has the name of a flag. [Installation](../start/installation.md#configuration-file) explains how the \
 file is used.
 ";
 

@@ -1,4 +1,4 @@
-//! Tests that the examples in docs/grpc.md work in each language that is installed.
+//! Tests that the examples in docs/how-to/grpc.md work in each language that is installed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -34,7 +34,7 @@ pub(crate) fn example_source(page: &str, file: &str) -> String {
         .to_owned()
 }
 
-/// A directory with the files that docs/grpc.md has its readers create: certificates, generated
+/// A directory with the files that docs/how-to/grpc.md has its readers create: certificates, generated
 /// code and the example.
 pub(crate) struct ExampleDir {
     pub(crate) dir: PathBuf,
@@ -57,7 +57,7 @@ impl ExampleDir {
 
     fn write_example(&self, file: &str) -> PathBuf {
         let path = self.dir.join(file);
-        std::fs::write(&path, example_source("docs/grpc.md", file))
+        std::fs::write(&path, example_source("docs/how-to/grpc.md", file))
             .expect("the example should be writable");
         path
     }

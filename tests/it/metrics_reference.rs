@@ -13,7 +13,7 @@ const PAGE: &str = "docs/reference/metrics.md";
 const INTRO: &str = "# Metrics reference
 
 This page is generated from the metrics endpoints. A metric with labels appears at its endpoint \
-only after its first sample. [Monitoring](../monitoring.md) explains how to scrape them.
+only after its first sample. [Monitoring](../how-to/monitoring.md) explains how to scrape them.
 ";
 
 /// The heading of each section, and the API path that serves its metrics.

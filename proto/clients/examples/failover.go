@@ -1,6 +1,6 @@
 // Creates a ConfigMap every 100 ms and watches them, with plain grpc-go, while servers fail.
 //
-// It needs the files that docs/grpc.md describes, service-config.json, and KONTIKI_SERVERS=HOST:PORT,...
+// It needs the files that docs/how-to/grpc.md describes, service-config.json, and KONTIKI_SERVERS=HOST:PORT,...
 package main
 
 import (

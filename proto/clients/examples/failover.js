@@ -1,6 +1,6 @@
 // Creates a ConfigMap every 100 ms and watches them, with plain @grpc/grpc-js, while servers fail.
 //
-// It needs the files that docs/grpc.md describes, service-config.json, and KONTIKI_SERVERS=IP:PORT,...
+// It needs the files that docs/how-to/grpc.md describes, service-config.json, and KONTIKI_SERVERS=IP:PORT,...
 const { randomUUID } = require("node:crypto");
 const fs = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");

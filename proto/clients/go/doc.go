@@ -12,5 +12,5 @@
 //	defer client.Close()
 //	pods, err := kontiki.NewAPI[corev1.Pod](client, "v1", "pods").List(ctx, kontiki.Selection{})
 //
-// The manual is docs/grpc-clients.md in Kontiki's repository.
+// The manual is docs/how-to/grpc-clients.md in Kontiki's repository.
 package kontiki

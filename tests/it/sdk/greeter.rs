@@ -14,7 +14,7 @@ use super::fixture::python_with_sdk;
 use super::process::Background;
 use crate::manual::example_source;
 
-pub(super) const PAGE: &str = "docs/grpc-clients.md";
+pub(super) const PAGE: &str = "docs/how-to/grpc-clients.md";
 
 fn write_example(cluster: &Cluster, name: &str) -> String {
     std::fs::write(cluster.file(name), example_source(PAGE, name)).unwrap();

@@ -36,7 +36,7 @@ fn wheel_and_manual_have_the_workspace_version() {
             format!("\nversion = \"{version}\""),
         ),
         (
-            "docs/grpc-clients.md",
+            "docs/how-to/grpc-clients.md",
             format!("kontiki-sdk-{version}.crate"),
         ),
     ] {

@@ -1,4 +1,4 @@
-//! Checks `docs/feature-gates.md` against the code. The evidence for each gate is in
+//! Checks `docs/reference/feature-gates.md` against the code. The evidence for each gate is in
 //! `tests/feature_gates.txt`, whose header describes the format.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::validation_cases::{apply_change, create, update};
 
-const FEATURE_GATES_PAGE: &str = include_str!("../../../../docs/feature-gates.md");
+const FEATURE_GATES_PAGE: &str = include_str!("../../../../docs/reference/feature-gates.md");
 const LIMITS_PAGE: &str = include_str!("../../../../docs/limits.md");
 const EVIDENCE: &str = include_str!("../feature_gates.txt");
 

@@ -1,4 +1,4 @@
-"""A thin client for Kontiki's gRPC API. docs/grpc-clients.md in Kontiki's repository is its manual.
+"""A thin client for Kontiki's gRPC API. docs/how-to/grpc-clients.md in Kontiki's repository is its manual.
 
     with kontiki_sdk.Client.from_kubeconfig() as client:
         for pod in client.api("v1", "pods").list().items:

@@ -3,7 +3,7 @@
 //! election with fenced writes.
 //!
 //! Objects are any type that serde maps to Kubernetes JSON: your own structs, those of
-//! `k8s-openapi`, or `serde_json::Value`. `docs/grpc-clients.md` in Kontiki's repository is the
+//! `k8s-openapi`, or `serde_json::Value`. `docs/how-to/grpc-clients.md` in Kontiki's repository is the
 //! manual.
 //!
 //! ```no_run

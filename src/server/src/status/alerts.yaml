@@ -1,4 +1,4 @@
-# Prometheus rules for the jobs `kontiki` (/metrics) and `kontiki-store` (/metrics/store): see docs/monitoring.md.
+# Prometheus rules for the jobs `kontiki` (/metrics) and `kontiki-store` (/metrics/store): see docs/how-to/monitoring.md.
 groups:
 - name: kontiki
   rules:
