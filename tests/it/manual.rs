@@ -1,4 +1,4 @@
-//! Tests that the examples in docs/how-to/grpc.md work in each language that is installed.
+//! Tests that the manual's gRPC examples work in each language that is installed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,21 +12,26 @@ use crate::sdk::go::{go_command, has_debian_go};
 use crate::tidy::repo_root;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
+const PAGES: [&str; 3] = [
+    "docs/how-to/grpc.md",
+    "docs/how-to/grpc-clients.md",
+    "docs/reference/grpc-examples.md",
+];
 
 fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// Returns the code block of a page whose first line names `file`.
-pub(crate) fn example_source(page: &str, file: &str) -> String {
-    let text = read(&repo_root().join(page));
+/// Returns the code block of the gRPC pages whose first line names `file`.
+pub(crate) fn example_source(file: &str) -> String {
+    let text = PAGES.map(|page| read(&repo_root().join(page))).concat();
     let block = text.split("```").skip(1).step_by(2).find(|block| {
         block
             .lines()
             .nth(1)
             .is_some_and(|line| line.ends_with(&format!(" {file}")))
     });
-    let block = block.unwrap_or_else(|| panic!("{page} has no example named {file}"));
+    let block = block.unwrap_or_else(|| panic!("the manual has no example named {file}"));
     block
         .split_once('\n')
         .expect("a code block should have several lines")
@@ -57,8 +62,7 @@ impl ExampleDir {
 
     fn write_example(&self, file: &str) -> PathBuf {
         let path = self.dir.join(file);
-        std::fs::write(&path, example_source("docs/how-to/grpc.md", file))
-            .expect("the example should be writable");
+        std::fs::write(&path, example_source(file)).expect("the example should be writable");
         path
     }
 

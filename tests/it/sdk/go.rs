@@ -8,7 +8,6 @@ use kontiki_skip::{have, skip};
 use kontiki_tests::{python, run};
 
 use super::fixture::Fixture;
-use super::greeter::PAGE;
 use crate::manual::example_source;
 use crate::tidy::repo_root;
 
@@ -63,7 +62,7 @@ impl GoPath {
         let mut copy = Command::new("cp");
         copy.arg("-rT").arg(repo_root().join("proto/clients/go"));
         run(copy.arg(gopath.source(MODULE)), COMMAND_TIMEOUT).expect_ok();
-        let controller = example_source(PAGE, "controller.go");
+        let controller = example_source("controller.go");
         std::fs::write(gopath.source("greeter/controller.go"), controller).unwrap();
         Some(gopath)
     }

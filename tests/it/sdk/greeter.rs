@@ -14,10 +14,8 @@ use super::fixture::python_with_sdk;
 use super::process::Background;
 use crate::manual::example_source;
 
-pub(super) const PAGE: &str = "docs/how-to/grpc-clients.md";
-
 fn write_example(cluster: &Cluster, name: &str) -> String {
-    std::fs::write(cluster.file(name), example_source(PAGE, name)).unwrap();
+    std::fs::write(cluster.file(name), example_source(name)).unwrap();
     cluster.file(name).display().to_string()
 }
 

@@ -37,6 +37,10 @@ fn wheel_and_manual_have_the_workspace_version() {
         ),
         (
             "docs/how-to/grpc-clients.md",
+            format!("kontiki-sdk-go-{version}.tar.gz"),
+        ),
+        (
+            "docs/reference/grpc-examples.md",
             format!("kontiki-sdk-{version}.crate"),
         ),
     ] {

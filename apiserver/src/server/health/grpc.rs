@@ -13,7 +13,7 @@ use super::checks::Health;
 /// needed because not every input to readiness has a notification.
 ///
 /// Each poll sends the status to all health watches, also if it is unchanged. Clients that cannot
-/// send frequent pings rely on that to notice a frozen server: see docs/how-to/grpc.md.
+/// send frequent pings rely on that to notice a frozen server: see docs/reference/grpc.md.
 const HEALTH_POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
 /// Publishes the server's readiness through the gRPC health service, both under the service's name

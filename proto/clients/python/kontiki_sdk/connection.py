@@ -21,7 +21,7 @@ SERVER_NAME = "kubernetes"
 MAX_TIMEOUT = 600
 # The seconds that a channel has to cancel its calls.
 CLOSE_TIMEOUT = 2
-# The options that docs/how-to/grpc.md explains.
+# The options that docs/reference/grpc.md explains.
 OPTIONS = [
     ("grpc.keepalive_time_ms", 500),
     ("grpc.keepalive_timeout_ms", 1000),
