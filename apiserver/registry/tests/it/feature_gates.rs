@@ -14,7 +14,6 @@ use serde_json::Value;
 use super::validation_cases::{apply_change, create, update};
 
 const FEATURE_GATES_PAGE: &str = include_str!("../../../../docs/reference/feature-gates.md");
-const LIMITS_PAGE: &str = include_str!("../../../../docs/limits.md");
 const EVIDENCE: &str = include_str!("../feature_gates.txt");
 
 /// The number of gates that are on by default in Kubernetes 1.36 or 1.37, according to their
@@ -174,7 +173,15 @@ fn page_lists_every_gate_once_with_its_status() {
             .collect::<Vec<_>>()
     };
     assert_eq!(with_default("on").len(), DEFAULT_ON_GATES);
-    assert_eq!(documented_gates("On by default"), with_default("on"));
+    let (built, mut not_built): (Vec<_>, Vec<_>) = with_default("on")
+        .into_iter()
+        .partition(|(_, status)| matches!(*status, "built" | "n/a"));
+    // The page ranks these gates by their impact.
+    let mut ranked = documented_gates("Not built");
+    ranked.sort_unstable();
+    not_built.sort_unstable();
+    assert_eq!(ranked, not_built);
+    assert_eq!(documented_gates("On by default"), built);
     assert_eq!(documented_gates("Off by default"), with_default("off"));
 }
 
@@ -215,23 +222,6 @@ fn status_of_every_gate_has_matching_evidence() {
                 gate.status
             ),
         }
-    }
-}
-
-#[test]
-fn limits_page_names_exactly_the_default_gates_that_are_not_built() {
-    for gate in parse_gates()
-        .iter()
-        .filter(|gate| gate.default == "on" && gate.status != "n/a")
-    {
-        let is_listed = LIMITS_PAGE.contains(&format!("`{}`", gate.name));
-        assert_eq!(
-            is_listed,
-            gate.status != "built",
-            "{} is {}: update docs/limits.md",
-            gate.name,
-            gate.status
-        );
     }
 }
 
