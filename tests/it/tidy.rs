@@ -36,6 +36,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("chaos", "machinery base proto experiment store apiserver control client node agents cluster \
         server local"),
     ("tests/bench", "machinery base proto store registry control client cluster local"),
+    ("tests/figures", ""),
     ("tests/manual", ""),
     ("tests/skip", ""),
     ("tests/wait", ""),
