@@ -1,5 +1,5 @@
-//! Tests the web console in a real browser. With `KONTIKI_SCREENSHOTS=docs/images`, it renews the
-//! manual's pictures.
+//! Tests the web console in a real browser. With `KONTIKI_SCREENSHOTS=$PWD/docs/images`, it renews
+//! the manual's pictures.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -173,6 +173,10 @@ fn console_shows_problems_history_and_the_past() {
     kubectl(cluster, "rollout status deployment/web");
     browser.wait_for_text("#verdict", "healthy");
     browser.wait_for_text("#Pods", "Memory used");
+    browser.wait_for_text("#Deployments", "2/2");
+    browser.wait_for_text("main", "years left");
+    browser.end_window_below("#Pods");
+    browser.save_screenshot("console.png");
     check_timeline_shows_failures(cluster, browser);
 
     kubectl(cluster, "set image deployment/web web=web:2");
@@ -183,7 +187,6 @@ fn console_shows_problems_history_and_the_past() {
     browser.wait_for_text("#problems", "pod default/huge cannot be scheduled");
     browser.wait_for_text("#verdict", "1 problem");
     browser.wait_for_text("#Pods", "huge");
-    browser.save_screenshot("console.png");
     browser.click("Deployments", "web");
     browser.click("detail", "History");
     browser.wait_for_text("#detail", "-       - image: \"web:1\"");

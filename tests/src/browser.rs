@@ -43,6 +43,7 @@ impl Browser {
             "--disable-component-update",
             "--disable-sync",
             "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            "--hide-scrollbars",
             "--window-size=1240,1100",
         ];
         // Chromium refuses to run as root with its sandbox.
@@ -147,6 +148,16 @@ impl Browser {
     fn find(&self, using: &str, value: &str) -> String {
         let found = self.post("/element", &json!({"using": using, "value": value}));
         found[ELEMENT_KEY].as_str().unwrap_or_default().into()
+    }
+
+    /// Resizes the window so that it ends just below an element.
+    pub fn end_window_below(&self, selector: &str) {
+        let size = self.evaluate(&format!(
+            "const end = document.querySelector({}).getBoundingClientRect().bottom + 10; \
+             return {{width: outerWidth, height: Math.round(end) + outerHeight - innerHeight}}",
+            json!(selector)
+        ));
+        self.post("/window/rect", &size);
     }
 
     /// Saves a picture of the window, if `KONTIKI_SCREENSHOTS` names a directory for it.

@@ -6,11 +6,16 @@ const OVERVIEW = {
   Pods: "pods", Experiments: "experiments.chaos.kontiki.dev", ClusterExperiments: "clusterexperiments.chaos.kontiki.dev", Events: "events",
 };
 
+function timeLeft(seconds) {
+  const days = Math.max(0, Math.floor(seconds / 86400));
+  return days < 2 * 365 ? `${days} days left` : `${Math.floor(days / 365)} years left`;
+}
+
 function memberRow({ name, address, role, votes, vitals }, now) {
   const row = [name, role, votes ? "yes" : "no", address];
   if (!vitals) return row;
-  const days = vitals.certificate && `${Math.max(0, Math.floor((vitals.certificate[1] - now) / 86400))} days left`;
-  return [...row, vitals.term, vitals.lag, `${(vitals.dbBytes / 1e6).toFixed(1)} MB`, `${(vitals.syncMicros / 1e3).toFixed(1)} ms`, vitals.version, days];
+  const validity = vitals.certificate && timeLeft(vitals.certificate[1] - now);
+  return [...row, vitals.term, vitals.lag, `${(vitals.dbBytes / 1e6).toFixed(1)} MB`, `${(vitals.syncMicros / 1e3).toFixed(1)} ms`, vitals.version, validity];
 }
 
 function membersView({ now, members }) {
