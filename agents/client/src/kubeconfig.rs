@@ -53,12 +53,7 @@ pub fn read(path: &Path) -> Result<Value> {
 fn parse(path: &Path) -> Result<Value> {
     let text = settings_file::read(path)
         .with_context(|| format!("cannot read the kubeconfig {}", path.display()))?;
-    let invalid = || {
-        format!(
-            "{} is not a valid kubeconfig: fix it, or move it away",
-            path.display()
-        )
-    };
+    let invalid = || format!("{} is not a valid kubeconfig", path.display());
     let config: Value = settings_file::parse_yaml(&text)
         .with_context(invalid)?
         .unwrap_or_default();
