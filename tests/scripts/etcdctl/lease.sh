@@ -31,8 +31,8 @@ e get --prefix under
 e lease revoke "$lease"
 e lease revoke
 e lease revoke zz
-short=$(word 2 lease grant 1)
-e put brief 1 --lease="$short"
+# On a busy machine, the lease can expire before the put.
+await 'short=$(word 2 lease grant 1); ctl put brief 1 --lease="$short" &>/dev/null'
 await '! ctl get brief | grep -q brief'
 e get brief
 e lease timetolive "$short"
