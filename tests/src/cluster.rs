@@ -55,10 +55,12 @@ impl Cluster {
     /// # Panics
     /// Panics if the cluster does not start.
     pub fn start_with(servers: u8, nodes: u8, extra_args: &[&str]) -> Self {
-        Self::start_with_binary(kontiki_binary(), servers, nodes, extra_args)
+        // Another test's cluster would take a well-known port while a server is down.
+        let args = [&["--any-ports"], extra_args].concat();
+        Self::start_with_binary(kontiki_binary(), servers, nodes, &args)
     }
 
-    /// Like [`Self::start_with`], but runs the given `kontiki` binary.
+    /// Like [`Self::start_with`], but runs the given `kontiki` binary, on the well-known ports.
     ///
     /// # Panics
     /// Panics if the cluster does not start.

@@ -1,5 +1,5 @@
 //! Makes the tests that start whole clusters run one at a time under `cargo test`. nextest gives
-//! each test its own process, and has a test group for this in `.config/nextest.toml`.
+//! each test its own process, and limits them with a test group in `.config/nextest.toml`.
 
 use parking_lot::{Mutex, MutexGuard};
 
