@@ -75,7 +75,7 @@ fn shell(dir: &Path, line: &str) -> Output {
     )
 }
 
-fn can_run_containers() -> bool {
+pub(crate) fn can_run_containers() -> bool {
     have_root()
         && ["containerd", "runc", "nft", "kubectl"]
             .into_iter()

@@ -145,7 +145,7 @@ async fn concurrently_created_services_all_get_a_cluster_ip() {
         .await;
 }
 
-/// Follows docs/how-to/security.md, and then runs the commands suggested by `kontiki why forbidden`
+/// Follows docs/how-to/certificates.md, and then runs the commands suggested by `kontiki why forbidden`
 /// verbatim.
 const ONBOARDING_SCRIPT: &str = r#"
 openssl req -new -newkey rsa:2048 -nodes -keyout jane.key -subj /CN=jane/O=devs/O=ops/O=qa -out jane.csr

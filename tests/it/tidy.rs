@@ -41,7 +41,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("tests/skip", ""),
     ("tests/wait", ""),
     ("tests/verify", "skip"),
-    ("tests", "machinery base proto sdk skip wait local"),
+    ("tests", "machinery base proto sdk manual skip wait local"),
 ];
 
 /// Other projects depend on these crates, so only their tests may use `kontiki-features`.

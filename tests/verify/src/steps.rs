@@ -57,7 +57,7 @@ pub(crate) const CHECK: &[Step] = &[
     // The integration tests of these crates start no server.
     step("pure-crates", &[
         "cargo test --locked --quiet --no-fail-fast --test '*' \
-         --package=kontiki-{control,machinery,mvcc,registry}",
+         --package=kontiki-{control,machinery,manual,mvcc,registry}",
     ]),
     step("structure", &[
         "cargo test --locked --quiet --package kontiki-tests --test it \
@@ -81,10 +81,12 @@ pub(crate) const TEST: &[Step] = &[
         r#""$target_dir/debug/kontiki" chaos real --plan years"#,
     ]),
     LINTS,
-    // The final status names the tests that are marked `#[ignore]`.
+    // The final status names the tests that are marked `#[ignore]`. Many tests mostly wait, so
+    // one test per core would leave the cores idle.
     step("tests", &[
         BUILD,
-        "cargo nextest run --locked --workspace --no-fail-fast --final-status-level skip",
+        "cargo nextest run --locked --workspace --no-fail-fast --final-status-level skip \
+         --test-threads ${NEXTEST_TEST_THREADS:-$(($(nproc) + 1))}",
     ]),
 ];
 
@@ -94,7 +96,10 @@ pub(crate) const RELEASE: &[&[Step]] = &[PRECONDITIONS, TEST, UPGRADES, SLOW_CHE
 const PRECONDITIONS: &[Step] = &[
     step("version", &[".ci/release/check-version"]),
     step("advisories", &[".ci/release/check-advisories"]).always(),
-    step("scripts", &["require shellcheck", "shellcheck $(git grep -lE '^#!|shell=bash' .ci)"]),
+    step("scripts", &[
+        "require shellcheck",
+        "shellcheck $(git grep -lE '^#!|shell=bash' .ci tests/manual/machine)",
+    ]),
     step("workflows", &["require actionlint", "actionlint"]),
 ];
 
@@ -117,6 +122,11 @@ const SLOW_CHECKS: &[Step] = &[
         "cargo nextest run --locked --workspace --profile long --run-ignored only \
          -E 'test(/^(backups|dependencies|fitness|full_disk|identity|sdk::replicas)::/)' \
          -E 'test(/^sim::(backup_tests|kube::scenario_tests)::/)'",
+    ]),
+    step("manual", &[
+        ROOT,
+        OPTIMIZED,
+        r#"cargo manual --binary "$target_dir/release/kontiki" docs/{start,how-to}/*.md"#,
     ]),
     step("upstream-parity", &[
         "[[ -v KONTIKI_KUBE_APISERVER ]] || skip 'KONTIKI_KUBE_APISERVER is not set'",

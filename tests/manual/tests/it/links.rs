@@ -1,27 +1,13 @@
-//! Tests the links of the manual: the README links to every page, and every link and anchor
+//! Tests the links of the manual: an index links to every page, and every link and anchor
 //! resolves.
 
 use std::path::{Path, PathBuf};
 
-use crate::tidy::repo_root;
-
-fn read(path: &Path) -> String {
-    std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
-}
+use crate::files::{pages, read, repo_root};
 
 /// Returns a page's text without its code blocks.
 fn prose(page: &Path) -> String {
     read(page).split("```").step_by(2).collect()
-}
-
-fn pages() -> Vec<PathBuf> {
-    let root = repo_root();
-    [root.join("docs"), root.join("docs/reference"), root]
-        .iter()
-        .flat_map(|dir| std::fs::read_dir(dir).expect("the directory should be readable"))
-        .map(|entry| entry.expect("its entries should be readable").path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
-        .collect()
 }
 
 /// Returns the target file and the anchor of each link that stays within the repository.
@@ -58,14 +44,15 @@ fn anchors(page: &Path) -> Vec<String> {
 }
 
 #[test]
-fn readme_links_to_every_page() {
+fn every_page_is_in_an_index() {
     let readme = repo_root().join("README.md");
-    let links = local_links(&readme);
+    let mut links = local_links(&readme);
+    links.extend(local_links(&repo_root().join("docs/reference/README.md")));
     let mut unlinked = pages();
     unlinked.retain(|page| *page != readme && !links.iter().any(|(target, _)| target == page));
     assert!(
         unlinked.is_empty(),
-        "README.md does not link to {unlinked:#?}"
+        "no README.md links to {unlinked:#?}"
     );
 }
 
