@@ -72,6 +72,7 @@ pub(crate) const TEST: &[Step] = &[
         "require cargo-deny",
         "cargo deny --locked check bans licenses sources",
     ]),
+    step("manual-machine", &["tests/manual/machine/self-test"]),
     step("build", &[BUILD]),
     step("chaos-real", &[
         "((EUID == 0)) || skip 'the plans families and years need root'",
