@@ -541,3 +541,12 @@ fn cluster_benchmark_kills_the_leader_and_restarts_the_servers() {
         assert!(output.stdout.contains(&row), "{}", output.stdout);
     }
 }
+
+#[test]
+fn version_fails_if_the_cluster_of_a_flag_is_unavailable() {
+    for flag in ["--kubeconfig", "--data-dir"] {
+        let (code, output) = exit_code_and_output(&["version", flag, "/nonexistent"]);
+        assert_eq!(code, 1, "{output}");
+        assert!(output.starts_with("Client: "), "{output}");
+    }
+}
