@@ -21,6 +21,11 @@ pub(crate) struct ClusterArgs {
 }
 
 impl ClusterArgs {
+    /// Returns whether a flag names the cluster.
+    pub(crate) fn is_explicit(&self) -> bool {
+        self.data_dir.is_some() || self.kube.is_explicit()
+    }
+
     pub(crate) fn data_dir(&self) -> PathBuf {
         self.data_dir.clone().unwrap_or_else(up_data_dir)
     }

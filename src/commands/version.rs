@@ -73,12 +73,17 @@ impl fmt::Display for Version<'_> {
     }
 }
 
-/// Runs the command. It also succeeds without a server, as on a machine that has no cluster yet.
+/// Runs the command. Unless a flag names a cluster, it also succeeds without a server, as on a
+/// machine that has no cluster yet.
 pub(crate) async fn run(args: &VersionArgs) -> Result<()> {
     let mut info = None;
+    let mut outcome = Ok(());
     if !args.client {
         match fetch_server_version(&args.cluster).await {
             Ok(fetched) => info = Some(fetched),
+            Err(error) if args.cluster.is_explicit() => {
+                outcome = Err(error.context("cannot get the server's version"));
+            }
             Err(error) => eprintln!("note: the server's version is unknown: {error:#}"),
         }
     }
@@ -88,7 +93,8 @@ pub(crate) async fn run(args: &VersionArgs) -> Result<()> {
     args.output.print(&report, || match server {
         Some(server) => format!("Client: {client}\nServer: {server}"),
         None => format!("Client: {client}"),
-    })
+    })?;
+    outcome
 }
 
 async fn fetch_server_version(cluster: &ClusterArgs) -> Result<Value> {
