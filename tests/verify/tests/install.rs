@@ -116,6 +116,14 @@ fn installs_repeats_and_upgrades() {
 }
 
 #[test]
+fn signing_key_can_start_with_a_tilde() {
+    let Some(machine) = Machine::new() else {
+        return;
+    };
+    machine.succeeds(&format!("mv key ~; sign '~/key'; {INSTALL}"));
+}
+
+#[test]
 fn damaged_release_changes_nothing() {
     let Some(machine) = Machine::new() else {
         return;
