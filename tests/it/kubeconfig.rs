@@ -35,7 +35,24 @@ fn start_proxy() -> SocketAddr {
 fn commands_follow_the_kubeconfig() {
     let cluster = Cluster::start(1, 1);
     commands_agree_on_the_cluster_and_name_it(&cluster);
+    kubeconfig_may_be_a_pipe(&cluster);
     commands_use_the_proxy_and_verify_the_server_name(&cluster);
+}
+
+fn kubeconfig_may_be_a_pipe(cluster: &Cluster) {
+    for command in ["status", "history node/node-1"] {
+        let script = format!(r#"cat "$1" | KUBECONFIG=/dev/stdin "$0" {command}"#);
+        let output = Command::new("sh")
+            .arg("-c")
+            .arg(script)
+            .arg(kontiki_binary())
+            .arg(cluster.file("kubeconfig"))
+            .env("HOME", cluster.file(""))
+            .env_remove("KONTIKI_DATA_DIR")
+            .output()
+            .unwrap();
+        assert!(!output.stdout.is_empty(), "{output:?}");
+    }
 }
 
 fn commands_agree_on_the_cluster_and_name_it(cluster: &Cluster) {
