@@ -63,13 +63,13 @@ impl KubeArgs {
 
     /// Returns whether both select a cluster, and it has the same CA.
     pub fn is_same_cluster(&self, other: &Self) -> bool {
-        let ca = |args: &Self| args.resolve().ok()?.cluster.ca().ok();
+        let ca = |args: &Self| args.peek()?.cluster.ca().ok();
         ca(self).is_some_and(|own| Some(own) == ca(other))
     }
 
     /// Says which cluster these flags select, if another one is at hand.
     pub fn announce(&self) {
-        let Ok(used) = self.resolve() else { return };
+        let Some(used) = self.peek() else { return };
         let candidates = [
             Some(Self::default()),
             running_up().map(|_| Self::local(up_kubeconfig())),
@@ -79,7 +79,7 @@ impl KubeArgs {
         let other = (candidates.into_iter().flatten())
             .filter(|args| (&args.kubeconfig, &args.context) != (&self.kubeconfig, &self.context))
             .filter(|args| !self.is_same_cluster(args))
-            .find_map(|args| Some((args.resolve().ok()?, args.kubeconfig)));
+            .find_map(|args| Some((args.peek()?, args.kubeconfig)));
         if let Some((other, file)) = other {
             let file = file.map(|path| format!("--kubeconfig {} ", path.display()));
             eprintln!(
@@ -100,8 +100,18 @@ impl KubeArgs {
         self.resolve()
     }
 
+    fn files(&self) -> Vec<PathBuf> {
+        (self.kubeconfig.clone()).map_or_else(default_kubeconfigs, |file| vec![file])
+    }
+
+    /// Resolves the context for a comparison or a note. Skips a pipe, which can be read only once.
+    fn peek(&self) -> Option<Context> {
+        let is_rereadable = self.files().iter().all(|file| file.is_file());
+        is_rereadable.then(|| self.resolve())?.ok()
+    }
+
     fn resolve(&self) -> Result<Context> {
-        let files = (self.kubeconfig.clone()).map_or_else(default_kubeconfigs, |file| vec![file]);
+        let files = self.files();
         ensure!(
             !files.is_empty(),
             "no kubeconfig found: specify one with --kubeconfig or KUBECONFIG, or start a cluster \
@@ -122,9 +132,9 @@ pub(super) fn announce_default_store(endpoint: &str) {
     let port = running_up().and_then(|state| state["servers"][0]["client"].as_u64());
     let up = port.map(|port| format!("127.0.0.1:{port}"));
     let shell = KubeArgs::default();
-    let advice = match (up, shell.resolve()) {
+    let advice = match (up, shell.peek()) {
         (Some(up), _) if !endpoint.ends_with(&up) => format!("`kontiki up`, add --endpoints {up}"),
-        (_, Ok(context)) if !shell.is_same_cluster(&KubeArgs::local(up_kubeconfig())) => {
+        (_, Some(context)) if !shell.is_same_cluster(&KubeArgs::local(up_kubeconfig())) => {
             format!(
                 "context {}, set --endpoints or ETCDCTL_ENDPOINTS",
                 context.name
