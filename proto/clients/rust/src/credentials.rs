@@ -194,6 +194,14 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn empty_fields_of_a_plugin_are_unset() {
+        let user = r#"exec: {command: echo, args:
+            ['{"status": {"token": "t", "clientCertificateData": "", "clientKeyData": ""}}']}"#;
+        let (credentials, _) = load_user(user).await.unwrap();
+        assert_eq!(credentials.identity, None);
+    }
+
+    #[tokio::test]
     async fn unusable_credentials_are_errors() {
         for (user, expected) in [
             ("client-certificate-data: Y2E=", "no client-key"),
