@@ -150,8 +150,16 @@ async fn run_plugin(context: &Context, caller: Caller) -> Result<ExecStatus> {
     if !output.status.success() {
         return Err(plugin_error(user, &output.status));
     }
-    let ExecCredential { status } =
+    let ExecCredential { mut status } =
         serde_json::from_slice(&output.stdout).map_err(|error| plugin_error(user, &error))?;
+    // As in client-go, an empty field is not set.
+    for field in [
+        &mut status.token,
+        &mut status.client_certificate_data,
+        &mut status.client_key_data,
+    ] {
+        field.take_if(|text| text.is_empty());
+    }
     if status.token.is_none() && status.client_certificate_data.is_none() {
         let cause = "it printed neither a token nor a client certificate";
         return Err(plugin_error(user, &cause));
