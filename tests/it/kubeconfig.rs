@@ -35,6 +35,7 @@ fn start_proxy() -> SocketAddr {
 fn commands_follow_the_kubeconfig() {
     let cluster = Cluster::start(1, 1);
     commands_agree_on_the_cluster_and_name_it(&cluster);
+    version_waits_for_a_slow_credential_plugin(&cluster);
     kubeconfig_may_be_a_pipe(&cluster);
     commands_use_the_proxy_and_verify_the_server_name(&cluster);
 }
@@ -53,6 +54,23 @@ fn kubeconfig_may_be_a_pipe(cluster: &Cluster) {
             .unwrap();
         assert!(!output.stdout.is_empty(), "{output:?}");
     }
+}
+
+fn version_waits_for_a_slow_credential_plugin(cluster: &Cluster) {
+    // The plugin takes longer than the server may, and fails, so nothing connects.
+    let config = "current-context: a
+contexts: [{name: a, context: {cluster: c, user: u}}]
+clusters: [{name: c, cluster: {server: 'https://a.invalid', certificate-authority-data: Q0E=}}]
+users: [{name: u, user: {exec: {command: sh, args: [-c, 'sleep 3.5; exit 7']}}}]";
+    let path = cluster.file("slow-plugin");
+    std::fs::write(&path, config).unwrap();
+    let output = Command::new(kontiki_binary())
+        .args(["version", "--kubeconfig"])
+        .arg(path)
+        .output()
+        .unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(stderr.contains("exit status: 7"), "{stderr}");
 }
 
 fn commands_agree_on_the_cluster_and_name_it(cluster: &Cluster) {
