@@ -100,6 +100,8 @@ pub(crate) async fn run(args: &VersionArgs) -> Result<()> {
 async fn fetch_server_version(cluster: &ClusterArgs) -> Result<Value> {
     let (kube, _) = cluster.select()?;
     let client = kube.connect()?;
+    // A credential plugin may wait for a login, and has its own timeout.
+    client.load_credentials().await?;
     let fetched = tokio::time::timeout(SERVER_TIMEOUT, client.get("/version"))
         .await
         .ok();
