@@ -173,12 +173,20 @@ mod tests {
         let user = json!({"exec": {"command": "cat", "args": [output]}});
         std::fs::write(&path, kubeconfig::render("a", &cluster, &user, "")).unwrap();
         let context = kubeconfig::load(&[path]).unwrap().context(None).unwrap();
-        let connector = Connector::new(context).unwrap();
+        let connector = Arc::new(Connector::new(context).unwrap());
+        let echo = tower::service_fn(|request: http::Request<Body>| {
+            let mut response = http::Response::new(Body::empty());
+            *response.headers_mut() = request.into_parts().0.headers;
+            std::future::ready(Ok::<_, ChannelError>(response))
+        });
+        let channel = connector.authenticate(Channel::new(echo));
         for (token, year, expected) in [("a", 1970, "a"), ("b", 9000, "b"), ("c", 9000, "b")] {
             let expires = format!("{year}-01-01T00:00:00Z");
             let credential = json!({"status": {"token": token, "expirationTimestamp": expires}});
             std::fs::write(&output, credential.to_string()).unwrap();
-            let headers = headers(&connector.credentials().await.unwrap());
+            let request = http::Request::new(Body::empty());
+            let response = channel.clone().oneshot(request).await.unwrap();
+            let headers = response.headers();
             assert_eq!(headers["authorization"], format!("Bearer {expected}"));
         }
     }
