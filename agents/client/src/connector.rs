@@ -14,12 +14,13 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::Mutex;
+use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 use tower::ServiceExt as _;
 
 use crate::kubeconfig::{self, Context};
-use crate::transport::{self, Channel};
+use crate::transport::{self, Channel, ChannelError};
 
 /// A server that does not accept a connection within this time is skipped.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -86,24 +87,33 @@ impl Connector {
     }
 
     /// Returns the URL of each server, and a channel that connects on first use. The channels keep
-    /// the current credentials.
+    /// the current certificates, and renew the token.
     pub async fn channels(
-        &self,
+        self: Arc<Self>,
         configure: impl Fn(Endpoint) -> Endpoint,
     ) -> Result<Vec<(String, Channel)>> {
         let credentials = self.credentials().await?;
         let open = |url: &String| {
             let channel = configure(self.endpoint(url, &credentials)?)
                 .connect_with_connector_lazy(self.dial.connector(CONNECT_TIMEOUT));
-            let headers = headers(&credentials);
-            let authenticate = move |mut request: http::Request<_>| {
-                request.headers_mut().extend(headers.clone());
-                request
-            };
-            let channel = transport::boxed(channel).map_request(authenticate);
-            Ok((url.clone(), Channel::new(channel)))
+            let channel = Arc::clone(&self).authenticate(transport::boxed(channel));
+            Ok((url.clone(), channel))
         };
         self.servers.iter().map(open).collect()
+    }
+
+    /// Adds a valid token, if the user has one, to each request.
+    fn authenticate(self: Arc<Self>, channel: Channel) -> Channel {
+        let send = move |mut request: http::Request<Body>| {
+            let connector = Arc::clone(&self);
+            let channel = channel.clone();
+            async move {
+                let credentials = connector.credentials().await.map_err(ChannelError::new)?;
+                request.headers_mut().extend(headers(&credentials));
+                channel.oneshot(request).await
+            }
+        };
+        Channel::new(tower::service_fn(send))
     }
 }
 

@@ -46,7 +46,8 @@ impl ExternalCluster {
     /// Uses all servers of the current context's cluster.
     pub(crate) async fn from_kubeconfig(path: &Path, env: Arc<dyn Env>) -> Result<Self> {
         let context = kubeconfig::load(&[path.into()])?.context(None)?;
-        let channels = Connector::new(context)?.channels(with_timeouts).await?;
+        let connector = Arc::new(Connector::new(context)?);
+        let channels = connector.channels(with_timeouts).await?;
         let client_of = |channels| Client::new(&ApiConfig::with_channels(channels), env.clone());
         let mut servers = Vec::new();
         for channel in &channels {
