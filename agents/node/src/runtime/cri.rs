@@ -191,6 +191,24 @@ fn runtime_config_json(status: &wire::StatusResponse) -> serde_json::Value {
         .unwrap_or_default()
 }
 
+/// Returns the cgroup driver in the reply to `RuntimeConfig`, or in `config` without that call.
+fn reported_driver(
+    reply: Result<tonic::Response<wire::RuntimeConfigResponse>, tonic::Status>,
+    config: &serde_json::Value,
+) -> Result<Option<CgroupDriver>, RuntimeError> {
+    let linux = match reply {
+        Ok(reply) => reply.into_inner().linux,
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            return Ok(configured_driver(config));
+        }
+        Err(status) => return Err(map_status(status)),
+    };
+    Ok(linux.map(|linux| match linux.cgroup_driver() {
+        wire::CgroupDriver::Systemd => CgroupDriver::Systemd,
+        wire::CgroupDriver::Cgroupfs => CgroupDriver::Cgroupfs,
+    }))
+}
+
 /// Returns the cgroup driver in containerd's configuration. Releases before 2.0 do not implement
 /// the `RuntimeConfig` call.
 fn configured_driver(config: &serde_json::Value) -> Option<CgroupDriver> {
@@ -353,23 +371,9 @@ impl PodRuntime for CriRuntime {
                     .map(|h| h.name.clone())
                     .collect()
             };
-            let cgroup_driver = match self
-                .runtime_client()
-                .runtime_config(with_timeout(wire::RuntimeConfigRequest {}, READ_TIMEOUT))
-                .await
-            {
-                Ok(reply) => reply
-                    .into_inner()
-                    .linux
-                    .map(|linux| match linux.cgroup_driver() {
-                        wire::CgroupDriver::Systemd => CgroupDriver::Systemd,
-                        wire::CgroupDriver::Cgroupfs => CgroupDriver::Cgroupfs,
-                    }),
-                Err(grpc_error) if grpc_error.code() == tonic::Code::Unimplemented => {
-                    configured_driver(&runtime_config_json(&status))
-                }
-                Err(grpc_error) => return Err(map_status(grpc_error)),
-            };
+            let request = with_timeout(wire::RuntimeConfigRequest {}, READ_TIMEOUT);
+            let reply = self.runtime_client().runtime_config(request).await;
+            let cgroup_driver = reported_driver(reply, &runtime_config_json(&status))?;
             Ok(RuntimeFeatures {
                 user_namespaces: handlers_with(|f| f.user_namespaces),
                 recursive_read_only: handlers_with(|f| f.recursive_read_only_mounts),
@@ -972,6 +976,25 @@ mod tests {
             )))),
             RuntimeError::Timeout(_)
         ));
+    }
+
+    #[test]
+    fn cgroup_driver_from_cri_wins_over_containerd_config() {
+        let config = serde_json::json!({"containerd": {"defaultRuntimeName": "runc"}});
+        let linux = Some(wire::LinuxRuntimeConfiguration {
+            cgroup_driver: wire::CgroupDriver::Systemd.into(),
+        });
+        let systemd = tonic::Response::new(wire::RuntimeConfigResponse { linux });
+        for (reply, expected) in [
+            (Ok(systemd), CgroupDriver::Systemd),
+            (
+                Err(tonic::Status::unimplemented("")),
+                CgroupDriver::Cgroupfs,
+            ),
+        ] {
+            assert_eq!(reported_driver(reply, &config).unwrap(), Some(expected));
+        }
+        reported_driver(Err(tonic::Status::unavailable("")), &config).unwrap_err();
     }
 
     #[test]
