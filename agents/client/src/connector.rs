@@ -76,6 +76,15 @@ impl Connector {
         Ok(cached.clone())
     }
 
+    /// Makes the next request load the credentials again, unless they have changed already. A
+    /// plugin need not say when its token expires.
+    pub(crate) async fn expire(&self, rejected: &Arc<Credentials>) {
+        let (cached, expires) = &mut *self.cached.lock().await;
+        if Arc::ptr_eq(cached, rejected) {
+            *expires = Timestamp::MIN;
+        }
+    }
+
     pub(crate) fn endpoint(&self, url: &str, credentials: &Credentials) -> Result<Endpoint> {
         let mut config = ClientTlsConfig::new();
         if let Some((cert, key)) = &credentials.identity {
@@ -199,5 +208,9 @@ mod tests {
             let headers = response.headers();
             assert_eq!(headers["authorization"], format!("Bearer {expected}"));
         }
+        let rejected = connector.credentials().await.unwrap();
+        connector.expire(&rejected).await;
+        let renewed = connector.credentials().await.unwrap();
+        assert_eq!(headers(&renewed)["authorization"], "Bearer c");
     }
 }

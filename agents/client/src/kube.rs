@@ -206,6 +206,9 @@ impl KubeClient {
             match request.send().await {
                 Ok(response) => {
                     self.current.store(index, Ordering::Relaxed);
+                    if response.status() == http::StatusCode::UNAUTHORIZED {
+                        self.connector.expire(&credentials).await;
+                    }
                     return Ok(response);
                 }
                 Err(error) if error.is_connect() || method == Method::GET => {
