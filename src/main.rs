@@ -3,6 +3,7 @@
 
 mod commands;
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use commands::cli::{Cli, Command, DEFAULT_LOG_FILTER};
@@ -19,21 +20,26 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// The exit code that shells report for a process killed by SIGPIPE.
 const BROKEN_PIPE_EXIT_CODE: i32 = 141;
 
-/// Exits without a panic message when the reader of the output closes the pipe early, as `head`
-/// does.
-fn exit_quietly_on_broken_pipe() {
+/// Exits without a panic message when the output cannot be written, and without any message when
+/// its reader closes the pipe early, as `head` does.
+fn exit_on_output_errors() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         let message = info.payload_as_str().unwrap_or_default();
         if message.starts_with("failed printing to std") && message.contains("Broken pipe") {
             std::process::exit(BROKEN_PIPE_EXIT_CODE);
         }
+        if let Some(cause) = message.strip_prefix("failed printing to stdout: ") {
+            // If standard error fails too, only the exit code can tell.
+            let _ = writeln!(std::io::stderr(), "error: cannot write the output: {cause}");
+            std::process::exit(1);
+        }
         previous_hook(info);
     }));
 }
 
 fn main() -> ExitCode {
-    exit_quietly_on_broken_pipe();
+    exit_on_output_errors();
     telemetry::handle_invariant_violations();
     let argv: Vec<std::ffi::OsString> = std::env::args_os().collect();
     if let Some(version) = etcd_version(&argv) {

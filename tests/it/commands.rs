@@ -200,6 +200,18 @@ fn broken_pipe_exits_silently() {
 }
 
 #[test]
+fn full_disk_under_the_output_is_an_error_and_not_a_panic() {
+    let output = Command::new(kontiki_binary())
+        .args(["chaos", "list"])
+        .stdout(std::fs::File::create("/dev/full").unwrap())
+        .output()
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.starts_with("error: cannot write the output: No space"));
+}
+
+#[test]
 fn peer_port_in_use_is_reported_with_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
