@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 /// Path of the file, relative to the installation prefix.
-pub(crate) const CONFIG_PATH: &str = "etc/kontiki/config.yaml";
+pub const CONFIG_PATH: &str = "etc/kontiki/config.yaml";
 
 /// Returns the current user's installation prefix: `/` for root, otherwise `~/.local`.
 pub(crate) fn default_prefix() -> PathBuf {

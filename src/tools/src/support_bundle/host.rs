@@ -8,7 +8,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::future::join_all;
 use kontiki_cluster::config::file::{ConfigFile, SECTIONS, Settings};
-use kontiki_cluster::host::paths::default_config_path;
+use kontiki_cluster::host::paths::{CONFIG_PATH, default_config_path};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::process::Command;
 use tokio::time::Instant;
@@ -67,7 +67,9 @@ impl Host {
             part.append(output_of(doctor).await?)
         });
         if self.config == default_config_path() && !self.config.exists() {
-            return vec![doctor.await];
+            let mut parts = vec![doctor.await];
+            parts.extend(installation_of_root(&Path::new("/").join(CONFIG_PATH)));
+            return parts;
         }
         let file = match before(deadline, read_config(self.config.clone())).await {
             Ok(file) => file,
@@ -108,6 +110,14 @@ impl Host {
         }
         settings
     }
+}
+
+/// Returns a missing part if root has installed Kontiki, which the bundle of another user lacks.
+fn installation_of_root(config: &Path) -> Option<Part> {
+    // Other users may not even be allowed to look into the directory.
+    let exists = config.try_exists().unwrap_or(true);
+    let error = anyhow!("run the command as root to include the installed services and their logs");
+    exists.then(|| Part::missing("host/config.json", error))
 }
 
 async fn read_config(path: PathBuf) -> Result<ConfigFile> {
