@@ -179,7 +179,11 @@ const SLOW_CHECKS: &[Step] = &[
         OPTIMIZED,
         "tests/verify/host/run",
     ]),
-    step("fault-matrix", &[ROOT, OPTIMIZED, "kontiki chaos matrix --out target/chaos-matrix"]),
+    step("fault-matrix", &[
+        ROOT,
+        OPTIMIZED,
+        r#"kontiki chaos matrix --resume --out "${ARTIFACTS%/*}/fault-matrix""#,
+    ]),
     step("soak", &[ROOT, OPTIMIZED, "kontiki chaos real --plan soak --out target/chaos-soak"]),
 ];
 
