@@ -198,7 +198,7 @@ mod tests {
             *response.headers_mut() = request.into_parts().0.headers;
             std::future::ready(Ok::<_, ChannelError>(response))
         });
-        let channel = connector.authenticate(Channel::new(echo));
+        let channel = Arc::clone(&connector).authenticate(Channel::new(echo));
         for (token, year, expected) in [("a", 1970, "a"), ("b", 9000, "b"), ("c", 9000, "b")] {
             let expires = format!("{year}-01-01T00:00:00Z");
             let credential = json!({"status": {"token": token, "expirationTimestamp": expires}});
