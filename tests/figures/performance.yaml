@@ -48,6 +48,7 @@
         Reads per second with 1,000 clients: cells.workload=get.callers=1000.stores.medians.per_second
         Compare-and-swaps of 1 kB per second with 100 clients: cells.workload=cas.stores.medians.per_second
         Events per second to 1,000 watchers: cells.workload=watch.stores.medians.per_second
+        Memory at the end, MB: cells.workload=watch.stores.medians.resident_mb
 
 - name: store-restart
   command: bench etcd -o json --start --etcd $ETCD --members 1 --run restart:200000
@@ -57,9 +58,10 @@
         Memory, MB: restarts.resident_bytes_before.MB
         Seconds from a restart to the first read: restarts.restart_seconds
 
+# Watches are measured by `typed-watch` below, which resumes those that kube-apiserver closes under load.
 - name: apiserver
   command: >-
-    bench kube -o json --start --kube-apiserver $KUBE_APISERVER --etcd $ETCD --run create,get,patch,apply,list,watch
+    bench kube -o json --start --kube-apiserver $KUBE_APISERVER --etcd $ETCD --run create,get,patch,apply,list
   tables:
     - columns: [REST with JSON, Kontiki, kube-apiserver, Ratio]
       rows:
@@ -69,7 +71,6 @@
         Patches per second: workloads.workload=patch.per_second.*
         Server-side applies per second: workloads.workload=apply.per_second.*
         Listed objects per second: workloads.workload=list.per_second.*
-        Watch events per second: workloads.workload=watch.per_second.*
         Memory when empty, MB: memory_mb.before.*
         Memory at the end, MB: memory_mb.at the end.*
 
@@ -77,11 +78,12 @@
   command: >-
     bench kube -o json --start --kube-apiserver $KUBE_APISERVER --etcd $ETCD --run typed-get,typed-watch,list-size
   tables:
-    - columns: [REST with protobuf, Kontiki, kube-apiserver, Ratio]
+    - columns: [REST, Kontiki, kube-apiserver, Ratio]
       rows:
-        Gets per second: protocols.protocol=REST, protobuf.workload=typed-get.per_second
-        Watch events per second: protocols.protocol=REST, protobuf.workload=typed-watch.per_second
-        Server CPU time per event, µs: protocols.protocol=REST, protobuf.workload=typed-watch.server_cpu_us
+        Protobuf gets per second: protocols.protocol=REST, protobuf.workload=typed-get.per_second
+        Protobuf watch events per second: protocols.protocol=REST, protobuf.workload=typed-watch.per_second
+        Server CPU time per protobuf event, µs: protocols.protocol=REST, protobuf.workload=typed-watch.server_cpu_us
+        JSON watch events per second: protocols.protocol=REST, JSON.workload=typed-watch.per_second
     - columns: [Kontiki, REST with JSON, REST with protobuf, gRPC]
       rows:
         Gets per CPU-second: protocols.server=measured.workload=typed-get.per_cpu_second
