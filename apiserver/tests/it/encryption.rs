@@ -125,6 +125,9 @@ async fn encryption_keys_rotate_without_a_restart() {
         ),
         (2, 2)
     );
+    // An operator who waits for a rotation must not see success while the edit is being ignored.
+    write_config(dir.path(), &[json!({"aesgcm": {"keys": []}})]);
+    server.wait_for_metric("kontiki_encryption_settled 0").await;
     write_config(dir.path(), &[identity, aesgcm_provider("two")]);
     eventually(
         "the Secrets are decrypted after encryption is turned off",

@@ -139,7 +139,9 @@ impl Keyring {
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         if self.is_enabled() {
-            let settled = if self.needs_rewrite.load(Ordering::SeqCst) {
+            // A file that cannot be loaded may name another write key.
+            let is_stale = self.file.as_ref().and_then(ReloadedFile::problem).is_some();
+            let settled = if is_stale || self.needs_rewrite.load(Ordering::SeqCst) {
                 0
             } else {
                 self.settled.get()
