@@ -1,4 +1,5 @@
-//! Tests that this binary accepts every `kontiki` command shown in README.md and docs/.
+//! Tests that this binary accepts every `kontiki` command shown in README.md and docs/, including
+//! those that `cargo manual` does not run.
 
 use std::path::Path;
 
@@ -6,21 +7,19 @@ use clap::Parser as _;
 
 use super::cli::Cli;
 
-/// Returns the `kontiki` commands in Markdown code blocks, split into arguments.
+/// Returns the `kontiki` commands that follow a prompt, split into arguments.
 fn extract_commands(text: &str) -> Vec<Vec<String>> {
-    let mut extracted = Vec::new();
-    let mut in_code_block = false;
-    for line in text.lines() {
-        if line.starts_with("```") {
-            in_code_block = !in_code_block;
-        } else if let (true, Some(rest)) = (in_code_block, line.trim().strip_prefix("kontiki ")) {
-            extracted.push(split_args(rest));
-        }
-    }
-    extracted
+    let text = text
+        .replace("\\\n", "")
+        .replace(" 2>", " >")
+        .replace(" -->", "");
+    let commands = text
+        .lines()
+        .filter_map(|line| line.split_once("$ kontiki "));
+    commands.map(|(_, rest)| split_args(rest)).collect()
 }
 
-/// Splits a command line like a minimal shell. Handles quotes, and stops at a comment or a pipe.
+/// Splits a command line like a shell. Handles quotes, and stops at the end of a command.
 fn split_args(line: &str) -> Vec<String> {
     let mut args = vec![String::from("kontiki")];
     let mut quote = None;
@@ -32,7 +31,7 @@ fn split_args(line: &str) -> Vec<String> {
                 quote = Some(c);
                 arg.get_or_insert_default();
             }
-            (None, '#' | '|') if arg.is_none() => break,
+            (None, '#' | '|' | '&' | '>' | '<' | ';') => break,
             (None, ' ') => args.extend(arg.take()),
             _ => arg.get_or_insert_default().push(c),
         }
@@ -44,8 +43,9 @@ fn split_args(line: &str) -> Vec<String> {
 #[test]
 fn documented_commands_parse() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let pages = std::fs::read_dir(root.join("docs"))
-        .unwrap()
+    let pages = ["", "start", "how-to", "concepts", "reference"]
+        .into_iter()
+        .flat_map(|group| root.join("docs").join(group).read_dir().unwrap())
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.is_file());
     let mut count = 0;
@@ -70,6 +70,6 @@ fn documented_commands_parse() {
 
 #[test]
 fn extract_commands_splits_like_a_shell() {
-    let text = "```\nkontiki a 'b c' --d=\"e f\"  # g\nkubectl h\n```\nkontiki i\n";
+    let text = "```\nc1$ kontiki a 'b c' \\\n --d=\"e f\"  # g\n$ kubectl h\n```\nkontiki i\n";
     assert_eq!(extract_commands(text), [["kontiki", "a", "b c", "--d=e f"]]);
 }
