@@ -11,6 +11,8 @@ use kontiki_proto::machine as pb;
 
 /// How often the progress of a CA rotation is polled.
 const ROTATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A healthy member can be behind for a few polls.
+const POLLS_BEFORE_HINT: usize = 30;
 
 /// The command gives up after this many consecutive retries of a failed poll.
 const MAX_POLL_RETRIES: u32 = 5;
@@ -51,7 +53,7 @@ impl CaCommand {
             RotationStep(rotation.step - 1).final_step()
         };
         let goal = end.0 - u64::from(keep_old);
-        let mut last_message = String::new();
+        let mut progress = Progress::default();
         let mut failures = 0;
         let reached = loop {
             match rotate(goal).await {
@@ -60,10 +62,8 @@ impl CaCommand {
                 }
                 Ok(rotation) => {
                     failures = 0;
-                    if std::mem::replace(&mut last_message, describe_progress(&rotation))
-                        != last_message
-                    {
-                        eprintln!("{last_message}");
+                    if let Some(line) = progress.update(&rotation) {
+                        eprintln!("{line}");
                     }
                 }
                 Err(error) if failures >= MAX_POLL_RETRIES => {
@@ -92,6 +92,29 @@ impl CaCommand {
     }
 }
 
+#[derive(Default)]
+struct Progress {
+    message: String,
+    unchanged_polls: usize,
+}
+
+impl Progress {
+    /// Returns a line to print if the rotation has advanced, or if a member seems to block it.
+    fn update(&mut self, rotation: &pb::Rotation) -> Option<&str> {
+        let message = describe_progress(rotation);
+        if message != self.message {
+            *self = Self {
+                message,
+                unchanged_polls: 0,
+            };
+            return Some(&self.message);
+        }
+        self.unchanged_polls += 1;
+        (self.unchanged_polls == POLLS_BEFORE_HINT && !rotation.members_behind.is_empty())
+            .then_some("if a member is permanently lost, remove it with `kontiki machine remove`")
+    }
+}
+
 fn describe_progress(rotation: &pb::Rotation) -> String {
     let phase = RotationStep(rotation.step).phase();
     let nodes = rotation.nodes_behind.len();
@@ -108,10 +131,28 @@ fn describe_progress(rotation: &pb::Rotation) -> String {
             format!("{step}; nodes without a new certificate: {nodes}")
         }
         [] => step.into(),
-        lagging => format!(
-            "{step}; waiting for {} (remove a permanently lost member with `kontiki machine \
-             remove`)",
-            lagging.join(", ")
-        ),
+        lagging => format!("{step}; waiting for {}", lagging.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removing_a_member_is_suggested_once_and_only_after_a_while() {
+        let rotation = pb::Rotation {
+            members_behind: vec!["c1".into()],
+            ..Default::default()
+        };
+        let mut progress = Progress::default();
+        let hints: Vec<_> = (0..100)
+            .filter(|_| {
+                progress
+                    .update(&rotation)
+                    .is_some_and(|line| line.contains("machine remove"))
+            })
+            .collect();
+        assert_eq!(hints, [POLLS_BEFORE_HINT]);
     }
 }

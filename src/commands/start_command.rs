@@ -68,6 +68,9 @@ impl StartCommand<'_> {
             format!("--listen-peer-urls={}", listen_urls.join(",")),
             DEFAULT_STORE_TOKEN,
         );
+        let uses_tls = self.peer_urls.iter().any(|url| url.starts_with("https:"));
+        let tls = if uses_tls { " and certificates" } else { "" };
+        let store = format!("{store}\n\nand add the flags for its client URLs{tls}");
         let token_note = if self.token.is_none() {
             "Replace TOKEN with the --initial-cluster-token of the other members.\n"
         } else {
@@ -121,6 +124,7 @@ mod tests {
         };
         let store = start_command(Some(DEFAULT_STORE_TOKEN)).render();
         assert_eq!(extract_commands(&store).len(), 1, "{store}");
+        assert!(store.ends_with("and certificates\n"), "{store}");
         let both = start_command(Some(DEFAULT_SERVER_TOKEN)).render();
         let [store, server] = &extract_commands(&both)[..] else {
             panic!("{both}")

@@ -270,7 +270,7 @@ async fn import(args: ImportArgs) -> Result<()> {
     let bar = ProgressDisplay::new();
     until_terminated(restore_file(file.path(), plan, &args.member, &bar)).await?;
     println!(
-        "then point its clients at {}, and stop the old store",
+        "Stop the old store first, and then point its clients at {}",
         args.listen_client
     );
     Ok(())
