@@ -50,10 +50,7 @@ fn every_page_is_in_an_index() {
     links.extend(local_links(&repo_root().join("docs/reference/README.md")));
     let mut unlinked = pages();
     unlinked.retain(|page| *page != readme && !links.iter().any(|(target, _)| target == page));
-    assert!(
-        unlinked.is_empty(),
-        "no README.md links to {unlinked:#?}"
-    );
+    assert!(unlinked.is_empty(), "no README.md links to {unlinked:#?}");
 }
 
 #[test]
