@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kontiki_client::kube::StatusError;
 use kontiki_cluster::cli::{OutputArgs, format_table, json_alias, print_json};
+use kontiki_control::plural::counted;
 use kontiki_server::memory::MEMORY_CONSUMERS;
 use kontiki_server::status::report;
 use kontiki_server::status::report::{Member, Node, Problem, StatusReport};
@@ -73,8 +74,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<()> {
     }
     match report.problems.len() {
         0 => Ok(()),
-        1 => bail!("found 1 problem"),
-        count => bail!("found {count} problems"),
+        count => bail!("found {}", counted(count, "problem")),
     }
 }
 
@@ -145,7 +145,7 @@ fn member_row(member: &Member, now: i64) -> Vec<String> {
         row.extend(
             vitals
                 .certificate
-                .map(|(_, expires)| format!("{} days left", (expires - now).max(0) / 86_400)),
+                .map(|(_, expires)| counted((expires - now).max(0) / 86_400, "day") + " left"),
         );
     }
     row

@@ -220,7 +220,7 @@ fn hpa_scales_pods_and_pending_pods_scale_nodes() {
         let stdout = why_scale(&cluster, &[server, "deployment/web"]).expect_ok();
         assert!(
             stdout.contains("1 -> 2")
-                && stdout.contains("/ 80% × 1 pods")
+                && stdout.contains("/ 80% × 1 pod")
                 && stdout.contains("the recommended replica count is above maxReplicas"),
             "{stdout}"
         );

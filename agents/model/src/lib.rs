@@ -17,6 +17,7 @@
 //! - [`proxy`]: a node's nftables rules for Services and NetworkPolicies.
 //! - [`cluster_network`]: the cluster's CIDRs and DNS settings.
 //! - [`dns`]: answers to cluster DNS queries.
+//! - [`plural`]: counts in messages.
 
 pub mod attachment;
 pub mod cluster_network;
@@ -41,6 +42,7 @@ pub mod node_silence;
 pub mod packed;
 pub mod pending;
 pub mod plan;
+pub mod plural;
 pub mod proxy;
 pub mod pv_helpers;
 pub mod resources;

@@ -17,6 +17,7 @@ use kontiki_cluster::backup::progress::ProgressDisplay;
 use kontiki_cluster::backup::restore::{DataDir, fetch_snapshot};
 use kontiki_cluster::backup::save::save_once;
 use kontiki_cluster::host::paths::STORE_DIR;
+use kontiki_control::plural::counted;
 use kontiki_proto::env::{SystemEnv, terminated};
 use kontiki_store::raft::node::InitialMember;
 use kontiki_store::snapshot::SnapshotError;
@@ -194,7 +195,10 @@ fn print_restored(restored: &RestoreSummary, member: &NewMemberArgs, members: &[
         auth_enabled,
     } = restored;
     println!(
-        "restored {keys} keys ({changes} changes, {leases} leases) into {}",
+        "restored {} ({}, {}) into {}",
+        counted(*keys, "key"),
+        counted(*changes, "change"),
+        counted(*leases, "lease"),
         member.data_dir.display()
     );
     if revision == original {
@@ -205,16 +209,12 @@ fn print_restored(restored: &RestoreSummary, member: &NewMemberArgs, members: &[
              marked as compacted"
         );
     }
-    match (users, auth_enabled) {
-        (0, _) => {}
-        (users, true) => println!(
-            "restored {users} users with their passwords and roles; authentication is enabled, as \
-             in the snapshot"
-        ),
-        (users, false) => println!(
-            "restored {users} users with their passwords and roles; authentication is disabled, \
-             as in the snapshot"
-        ),
+    if *users > 0 {
+        println!(
+            "restored {} with passwords and roles; authentication is {}, as in the snapshot",
+            counted(*users, "user"),
+            if *auth_enabled { "enabled" } else { "disabled" }
+        );
     }
     let cluster: Vec<String> = members
         .iter()

@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use kontiki_apiserver::ObjectImporter;
 use kontiki_base::format;
+use kontiki_control::plural::counted;
 use kontiki_registry::admission::node_port::NodePortRange;
 use kontiki_registry::protobuf::is_enveloped;
 use kontiki_store::snapshot::entries::Entries;
@@ -77,7 +78,7 @@ impl Migration {
         let objects = &self.objects;
         let mut problems = objects.failures.clone();
         if let more @ 1.. = objects.failure_count - problems.len() as u64 {
-            problems.push(format!("{more} more objects cannot be read"));
+            problems.push(format!("{} cannot be read", counted(more, "more object")));
         }
         if objects.lacks_key {
             problems.push(

@@ -16,6 +16,7 @@ use crate::controllers::node::explain::explain_unreachable_node;
 use crate::kind::Kind;
 use crate::meta;
 use crate::pending::SCHEDULER_NAME;
+use crate::plural::counted;
 
 /// The kinds that the [`ClusterState`] must contain for a diagnosis.
 pub const REQUIRED_KINDS: [Kind; 17] = [
@@ -204,8 +205,8 @@ fn diagnose_placement(
         .filter(|verdict| verdict.reasons.is_empty())
         .count();
     let summary = vec![format!(
-        "Pod {key} fits {fitting} of {} nodes.",
-        explanation.nodes.len()
+        "Pod {key} fits {fitting} of {}.",
+        counted(explanation.nodes.len(), "node")
     )];
     Diagnosis {
         summary,

@@ -17,6 +17,7 @@ use super::filter::{PreparedPod, check_cordon};
 use super::snapshot::{NodeInfo, Snapshot};
 use crate::meta;
 use crate::node_affinity::matches_node_affinity;
+use crate::plural::counted;
 use crate::resources::format_amount;
 use crate::taint::untolerated_taint;
 use crate::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
@@ -75,7 +76,11 @@ impl fmt::Display for Change {
                 shortfall,
                 ..
             } if resource == "pods" => {
-                write!(f, "free or add capacity for {shortfall} more pod(s)")
+                write!(
+                    f,
+                    "free or add capacity for {}",
+                    counted(*shortfall, "more pod")
+                )
             }
             Self::FreeResource {
                 resource,

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use kontiki_cluster::host::paths::default_data_dir;
+use kontiki_control::plural::counted;
 
 use super::layout::Layout;
 use crate::image::{DEMO_IMAGES, PAUSE_IMAGE, write_demo_file};
@@ -16,7 +17,7 @@ pub async fn run(args: ImageArgs) -> Result<()> {
         ImageCommand::Demo { output, data_dir } => import_demo(output.as_deref(), &data_dir),
         ImageCommand::Import { archives, data_dir } => {
             import_archives(&archives, &data_dir, |path, nodes| {
-                println!("{}: imported on {nodes} nodes", path.display())
+                println!("{}: imported on {}", path.display(), counted(nodes, "node"))
             })
         }
     };
@@ -43,9 +44,10 @@ fn import_demo(output: Option<&Path>, data_dir: &Path) -> Result<()> {
     };
     nodes.import(write_demo_file)?;
     println!(
-        "imported on {} nodes; try: kubectl create deployment web --image={} --replicas=3 \
+        "imported on {}; try: kubectl create deployment web --image={} --replicas=3 \
          --port=8080",
-        nodes.count, DEMO_IMAGES[0]
+        counted(nodes.count, "node"),
+        DEMO_IMAGES[0]
     );
     Ok(())
 }

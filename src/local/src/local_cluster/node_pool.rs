@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kontiki_cluster::config::node_groups::AutoscalerArgs;
+use kontiki_control::plural::counted;
 use kontiki_proto::provider as pb;
 use kontiki_proto::provider::cloud_provider_server::{CloudProvider, CloudProviderServer};
 use parking_lot::{Mutex, MutexGuard};
@@ -336,7 +337,10 @@ impl CloudProvider for NodePool {
             .ok()
             .and_then(|delta| free.get(..delta));
         let chosen = chosen.ok_or_else(|| {
-            Status::out_of_range(format!("--max-nodes allows only {} more nodes", free.len()))
+            Status::out_of_range(format!(
+                "--max-nodes allows only {}",
+                counted(free.len(), "more node")
+            ))
         })?;
         instances.extend(chosen.iter().map(|spare| self.start(spare)));
         Ok(Response::new(pb::Nothing {}))

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_cluster::client::select::DEFAULT_CONTEXT;
 use kontiki_control::cluster_network::Backend;
+use kontiki_control::plural::counted;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::resources_server::SERVICE_NAME;
 use kontiki_proto::api::{ListRequest, Resource};
@@ -33,10 +34,9 @@ impl ReadyReport {
     pub(crate) fn print(&self, layout: &Layout, state: &State) {
         let elapsed = self.elapsed.as_secs_f64();
         println!(
-            "ready in {elapsed:.1} s: {} servers, {} {} nodes",
-            state.servers.len(),
-            state.nodes.len(),
-            state.runtime
+            "ready in {elapsed:.1} s: {}, {}",
+            counted(state.servers.len(), "server"),
+            counted(state.nodes.len(), &format!("{} node", state.runtime))
         );
         println!(
             "  Kubernetes  https://{} (load balancer for all servers)",

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::LocalBoxFuture;
+use kontiki_control::plural::counted;
 use nix::sys::signal::Signal;
 
 use super::args::{Runtime, UpArgs};
@@ -249,9 +250,9 @@ async fn serve(
         result = supervise_runtimes(testbed) => failed = Some(result),
     }
     print_status(&format!(
-        "stopping {} agents and {} servers",
-        state.nodes.len(),
-        state.servers.len()
+        "stopping {} and {}",
+        counted(state.nodes.len(), "agent"),
+        counted(state.servers.len(), "server")
     ));
     agents.stop().await;
     servers.stop().await;

@@ -17,6 +17,7 @@ use super::scale_up::{self, ScaleUp};
 use super::simulator::{ClusterSimulator, is_daemon_or_mirror_pod};
 use super::{node_group, scale_down};
 use crate::meta;
+use crate::plural::counted;
 use crate::taint::TO_BE_DELETED_TAINT;
 
 /// The scale-down of a node is cancelled if the node is not empty after this time.
@@ -364,8 +365,8 @@ impl Planner {
             .unwrap_or_default();
         let NodeGroup { id, min, max, .. } = group;
         iteration.report.push(format!(
-            "group {id}: {} nodes, {upcoming} upcoming (min {min}, max {max}){backoff_note}",
-            members.nodes.len()
+            "group {id}: {}, {upcoming} upcoming (min {min}, max {max}){backoff_note}",
+            counted(members.nodes.len(), "node")
         ));
         upcoming
     }
@@ -414,8 +415,8 @@ impl Planner {
                 rejections.join("; ")
             };
             iteration.report.push(format!(
-                "{} pods did not trigger a scale-up: {reason}",
-                pods.len()
+                "{} did not trigger a scale-up: {reason}",
+                counted(pods.len(), "pod")
             ));
             iteration.steps.push(Step::ReportNoScaleUp { pods, reason });
             return false;

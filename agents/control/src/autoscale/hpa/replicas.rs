@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::behavior::is_within_tolerance;
 use super::metric::{Metric, Source, Target};
+use crate::plural::counted;
 use crate::{meta, quantity, resources};
 
 /// For this long after a pod starts, its CPU sample counts only if the pod was ready during the
@@ -179,10 +180,10 @@ fn replicas_for_total(target: Target, milli: i64, workload: &Workload<'_>) -> Ca
         // Count at least one pod, so that a metric above its target does not propose zero replicas
         // when no pod is ready.
         let explanation = format!(
-            "{} / {} × {} pods",
+            "{} / {} × {}",
             format_milli(value),
             format_milli(target_value),
-            ready.max(1)
+            counted(ready.max(1), "pod")
         );
         (
             target_value,
@@ -277,16 +278,16 @@ fn replicas_for_pods(
     if unmeasured > 0 {
         let assumption = if direction.is_gt() { "idle" } else { "busy" };
         explanation = format!(
-            "{} on {} pods, {unmeasured} without metrics assumed {assumption}: ",
+            "{} on {}, {unmeasured} without metrics assumed {assumption}: ",
             format_usage(usage(ready)),
-            ready.pods
+            counted(ready.pods, "pod")
         );
     }
     explanation.push_str(&format!(
-        "{} / {} × {} pods",
+        "{} / {} × {}",
         format_usage(usage(adjusted)),
         format_usage(target_value),
-        adjusted.pods
+        counted(adjusted.pods, "pod")
     ));
     let replicas = scale_by_ratio(usage(adjusted), target_value, adjusted.pods);
     // This check also applies when all pods have samples: just after a rescale, the set of pods

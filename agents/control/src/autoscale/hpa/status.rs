@@ -10,6 +10,7 @@ use super::behavior::ScaleConstraint;
 use super::decide::Decision;
 use super::replicas::Failure;
 use crate::meta;
+use crate::plural::counted;
 
 /// The condition that distinguishes a workload scaled to zero by its HPA from one scaled to zero by
 /// a user.
@@ -82,7 +83,10 @@ pub fn compute_status(
             "AbleToScale",
             true,
             "SucceededRescale",
-            &format!("the target was scaled to {} replicas", decision.desired),
+            &format!(
+                "the target was scaled to {}",
+                counted(decision.desired, "replica")
+            ),
         ),
         Some(constraint) => update(
             "AbleToScale",

@@ -8,7 +8,7 @@ const OVERVIEW = {
 
 function timeLeft(seconds) {
   const days = Math.max(0, Math.floor(seconds / 86400));
-  return days < 2 * 365 ? `${days} days left` : `${Math.floor(days / 365)} years left`;
+  return days < 2 * 365 ? `${count(days, "day")} left` : `${Math.floor(days / 365)} years left`;
 }
 
 function memberRow({ name, address, role, votes, vitals }, now) {
