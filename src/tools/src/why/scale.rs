@@ -191,11 +191,14 @@ fn format_entry(
     }: &Entry,
 ) -> String {
     let mut lines = vec![if decision.desired == decision.current {
+        let duration = match (until_ms - from_ms) / 1_000 {
+            0 => String::new(),
+            seconds => format!(" for {seconds} s"),
+        };
         format!(
-            "{}  stays at {} for {} s",
+            "{}  stays at {}{duration}",
             format_time(*from_ms),
-            decision.current,
-            (until_ms - from_ms) / 1_000
+            decision.current
         )
     } else {
         format!(
@@ -274,6 +277,18 @@ mod tests {
     use kontiki_control::autoscale::hpa::Decision;
 
     use super::*;
+
+    #[test]
+    fn single_decision_has_no_duration() {
+        for (until_ms, ending) in [(0, "stays at 0"), (15_000, "stays at 0 for 15 s")] {
+            let text = format_entry(&Entry {
+                from_ms: 0,
+                until_ms,
+                decision: Decision::default(),
+            });
+            assert!(text.lines().next().unwrap().ends_with(ending), "{text}");
+        }
+    }
 
     #[test]
     fn repeated_decisions_are_merged() {
