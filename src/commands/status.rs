@@ -9,7 +9,7 @@ use kontiki_cluster::cli::{OutputArgs, format_table, json_alias, print_json};
 use kontiki_control::plural::counted;
 use kontiki_server::memory::MEMORY_CONSUMERS;
 use kontiki_server::status::report;
-use kontiki_server::status::report::{Member, Node, Problem, StatusReport};
+use kontiki_server::status::report::{Member, Node, Problem, Role, StatusReport};
 
 use super::cluster::ClusterArgs;
 
@@ -132,7 +132,11 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
 }
 
 fn member_row(member: &Member, now: i64) -> Vec<String> {
-    let unfit = if member.unfit { ",unfit" } else { "" };
+    let unfit = if member.unfit && member.role != Role::Down {
+        ",unfit"
+    } else {
+        ""
+    };
     let mut row = vec![
         member.name.clone(),
         format!("{:?}{unfit}", member.role).to_lowercase(),
@@ -213,4 +217,22 @@ fn print_table(
         rows[0][1] = "PID".into();
     }
     println!("{}", format_table(&rows[0], &rows[1..]));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_running_member_is_shown_as_unfit() {
+        let shown = [Role::Follower, Role::Down].map(|role| {
+            let member = Member {
+                role,
+                unfit: true,
+                ..Member::default()
+            };
+            member_row(&member, 0).remove(1)
+        });
+        assert_eq!(shown, ["follower,unfit", "down"]);
+    }
 }
