@@ -681,8 +681,7 @@ async fn scheduler_retries_failed_binding_and_reports_unschedulable_pod() {
     .await;
     assert_eq!(
         condition()["message"],
-        "0/1 nodes are available: 1 Insufficient cpu. n1: cpu requested 64000m, free 3000m of \
-         4000m."
+        "0/1 nodes are available: 1 Insufficient cpu. n1: cpu requested 64, free 3 of 4."
     );
     eventually("a FailedScheduling event is recorded", || {
         fake.list(Kind::Event)

@@ -249,7 +249,10 @@ pub fn allocatable(node: &Node) -> Resources {
 /// Formats an amount as a quantity, such as `1500m`, `512Mi` or `3`.
 pub fn format_amount(name: &str, amount: i64) -> String {
     if name == "cpu" {
-        return format!("{amount}m");
+        return match amount % 1_000 {
+            0 => (amount / 1_000).to_string(),
+            _ => format!("{amount}m"),
+        };
     }
     if name == "memory" || name == "ephemeral-storage" || name.starts_with("hugepages-") {
         return quantity::format_bytes(amount);

@@ -51,7 +51,7 @@ pub struct FilterFailure {
     /// kube-scheduler's reasons, such as `Insufficient cpu`. Only the resource filter gives more
     /// than one.
     pub reasons: Vec<String>,
-    /// The reasons in detail, such as `cpu requested 3000m, free 1200m of 2000m`.
+    /// The reasons in detail, such as `cpu requested 3, free 1200m of 2`.
     pub details: Vec<String>,
     /// The missing amount of each insufficient resource.
     pub shortfalls: Vec<(String, i64)>,

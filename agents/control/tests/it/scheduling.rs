@@ -82,8 +82,8 @@ fn unschedulable_message_extends_kube_scheduler_text_with_numbers() {
     );
     assert_eq!(
         expect_unschedulable(&mut s, &pod("p", "3", Value::Null)),
-        "0/2 nodes are available: 2 Insufficient cpu. n1: cpu requested 3000m, free 1200m of \
-         2000m; n2: cpu requested 3000m, free 2000m of 2000m."
+        "0/2 nodes are available: 2 Insufficient cpu. n1: cpu requested 3, free 1200m of \
+         2; n2: cpu requested 3, free 2 of 2."
     );
     let tainted =
         json!({ "spec": { "taints": [{ "key": "k", "value": "v", "effect": "NoSchedule" }] } });

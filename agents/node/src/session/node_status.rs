@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::NodeSpec;
 use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_base::local_storage;
 use kontiki_model::attachment;
-use kontiki_model::resources::Resources;
+use kontiki_model::resources::{Resources, format_amount};
 use kontiki_proto::node as pb;
 use serde_json::{Value, json};
 
@@ -417,16 +417,9 @@ fn architecture() -> &'static str {
 
 /// Formats resources as a `ResourceList` for the Node's capacity or allocatable.
 fn to_resource_list(resources: &Resources) -> Value {
-    let format_quantity = |name: &str, amount: i64| {
-        if name == "cpu" {
-            format!("{amount}m")
-        } else {
-            amount.to_string()
-        }
-    };
     resources
         .iter()
-        .map(|(name, amount)| (name.to_owned(), Value::from(format_quantity(name, amount))))
+        .map(|(name, amount)| (name.to_owned(), Value::from(format_amount(name, amount))))
         .collect()
 }
 
@@ -614,6 +607,21 @@ mod tests {
             ],
             [6 << 20, 0, 4 << 20]
         );
+    }
+
+    #[test]
+    fn resources_have_the_units_of_the_kubelet() {
+        for (name, amount, expected) in [
+            ("memory", 23_675_506_688, "23120612Ki"),
+            ("ephemeral-storage", 100 << 30, "100Gi"),
+            ("hugepages-2Mi", 6 << 20, "6Mi"),
+            ("cpu", 2_000, "2"),
+            ("pods", 1_024, "1024"),
+        ] {
+            let mut resources = Resources::default();
+            resources.set(name, amount);
+            assert_eq!(to_resource_list(&resources)[name], expected);
+        }
     }
 
     #[test]

@@ -48,13 +48,14 @@ fn recommend_container(
                     .filter(|max_allowed| *max_allowed > 0)
                     .unwrap_or(i64::MAX),
             );
-            (
-                resource.to_owned(),
-                Value::from(format_amount(
-                    resource,
-                    if capped { allowed } else { recommended },
-                )),
-            )
+            let amount = if capped { allowed } else { recommended };
+            // A target and its bounds are easier to compare in one unit.
+            let text = if resource == "cpu" {
+                format!("{amount}m")
+            } else {
+                format_amount(resource, amount)
+            };
+            (resource.to_owned(), Value::from(text))
         };
         usage.map(amount).collect()
     };
