@@ -254,7 +254,9 @@ fn lone_survivor_recovers_cluster_with_every_acknowledged_write() {
     let printed = c2.install(recover).expect_ok();
 
     c2.run("kubectl get namespace last").expect_ok();
-    w1.install("kontiki agent install").expect_ok();
+    let reinstall = w1.install("kontiki agent install");
+    assert!(!reinstall.stderr.contains("joining"), "{reinstall:?}");
+    reinstall.expect_ok();
     check_deployment(&c2, "recovered");
     c4.install(&join_commands(&printed)[0]).expect_ok();
     // A lost server that starts again cannot disturb the cluster.

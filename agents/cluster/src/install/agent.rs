@@ -76,7 +76,9 @@ pub async fn run(
         policy.registries.check_hosts_dir(dir.as_deref())?;
     }
     let cert_manager = crate::config::node_address::cert_manager(&args)?;
-    eprintln!("joining {} as {}", args.servers.join(","), args.name);
+    if !installer.is_reinstall || installer.token.is_some() {
+        eprintln!("joining {} as {}", args.servers.join(","), args.name);
+    }
     let network = Box::pin(check_host(&mut installer, &cert_manager)).await?;
     cert_manager.enroll(installer.token.as_ref()).await?;
     crate::client::network::save(&args.data_dir, &network)?;

@@ -83,7 +83,10 @@ pub(super) async fn check(
             .as_ref()
             .context("--token is required: create one with `kontiki token create server`")?;
         let mut client = FailoverClient::with_pin([url.clone()], token.pin)?;
-        let (description, network) = preflight::describe_cluster(&mut client).await?;
+        let (mut description, network) = preflight::describe_cluster(&mut client).await?;
+        // The cluster still advertises a server that this one replaces at the same address.
+        let own_address = SocketAddr::new(ip, args.listen_api.port()).to_string();
+        description.servers.retain(|server| *server != own_address);
         cluster = Some(description);
         existing = Some(network);
     }
