@@ -258,7 +258,7 @@ async fn import(args: ImportArgs) -> Result<()> {
     let dir = DataDir::new(&args.member.data_dir, &plan)?;
     let remote = args.credentials.open(&args.from_etcd)?;
     let file = LocalSnapshot::temporary(dir.download_path())?;
-    let saved = save_once(
+    save_once(
         &remote,
         Quorum::Optional,
         &SnapshotLocation::Local(file.path().to_owned()),
@@ -266,7 +266,6 @@ async fn import(args: ImportArgs) -> Result<()> {
         pin!(terminated()),
     )
     .await?;
-    println!("{saved}");
     let bar = ProgressDisplay::new();
     until_terminated(restore_file(file.path(), plan, &args.member, &bar)).await?;
     println!(
