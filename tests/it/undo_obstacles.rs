@@ -99,7 +99,9 @@ metadata: {name: owned, ownerReferences: [{apiVersion: v1, kind: Namespace, name
     let history = kontiki(cluster, "history -n shop --last 0").expect_ok();
     let history = Vec::from_iter(history.split_whitespace()).join(" ");
     assert_contains(&history, &["kontiki-admin deleted namespaces/shop"]);
-    let diff = kontiki(cluster, "diff -n shop --since 1h").expect_ok();
+    let diff = kontiki(cluster, "diff -n shop --since 1h");
+    assert!(!diff.stderr.contains("can be missing"), "{diff:?}");
+    let diff = diff.expect_ok();
     assert!(!diff.contains("namespaces/default"), "{diff}");
     for (line, error) in [
         ("undo -n shop service/s --dry-run", "undo that first"),

@@ -38,7 +38,7 @@ pub(super) fn with_name(target: &str, name: Option<&str>) -> String {
     name.map_or_else(|| target.into(), |name| format!("{target}/{name}"))
 }
 
-pub(super) fn range(
+pub(super) async fn range(
     client: &HistoryClient,
     since: Option<Moment>,
     with_routine: bool,
@@ -48,6 +48,6 @@ pub(super) fn range(
         with_routine,
         ..Range::default()
     };
-    client.warn_if_incomplete(range);
+    client.warn_if_incomplete(range).await?;
     Ok(range)
 }

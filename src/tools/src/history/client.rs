@@ -292,16 +292,35 @@ impl HistoryClient {
     }
 
     /// Warns if the history does not cover a range.
-    pub(super) fn warn_if_incomplete(&self, range: Range) {
+    pub(super) async fn warn_if_incomplete(&self, range: Range) -> Result<()> {
         let (begins, what) = if range.with_routine {
             (self.routine_since, "routine changes")
         } else {
             (self.complete_since, "changes")
         };
-        if range.since.is_some_and(|since| since < begins) {
+        if range.since.is_some_and(|since| since < begins)
+            && may_predate(self.cluster_creation().await?, begins)
+        {
             eprintln!("warning: {what} before {begins:.0} can be missing from the history");
         }
+        Ok(())
     }
+
+    /// Returns when `kube-system` was created, if the user may read it. It cannot be deleted, so it
+    /// is as old as the cluster.
+    async fn cluster_creation(&self) -> Result<Option<Timestamp>> {
+        let namespace = match self.kube.get("/api/v1/namespaces/kube-system").await {
+            Err(error) if matches!(status_code(&error), Some(403 | 404)) => return Ok(None),
+            namespace => namespace?,
+        };
+        let created = str_at(&namespace, &["metadata", "creationTimestamp"]);
+        Ok(created.parse().ok())
+    }
+}
+
+/// Returns whether a `creationTimestamp`, which has whole seconds, is unknown or before `time`.
+fn may_predate(created: Option<Timestamp>, time: Timestamp) -> bool {
+    created.is_none_or(|created| created.as_second() < time.as_second())
 }
 
 /// An aggregated API has no gRPC service, and no history.
@@ -340,4 +359,17 @@ async fn read_page(kube: &KubeClient, path: &str) -> Result<Page> {
         "this server keeps no object history: upgrade it"
     );
     Ok(page)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_cluster_older_than_its_history_has_a_gap() {
+        let at = |ms| Timestamp::from_millisecond(ms).unwrap();
+        assert!(!may_predate(Some(at(56_000)), at(56_059)));
+        assert!(may_predate(Some(at(55_000)), at(56_059)));
+        assert!(may_predate(None, at(56_059)));
+    }
 }

@@ -60,7 +60,7 @@ fn add(sums: &mut BTreeMap<ObjectId, NetChange>, change: Change) {
 pub async fn run(args: &DiffArgs) -> Result<()> {
     let client = HistoryClient::connect(&args.read.kube).await?;
     let namespace = args.read.namespace(&client);
-    let range = args::range(&client, Some(args.since), args.routine)?;
+    let range = args::range(&client, Some(args.since), args.routine).await?;
     let mut sums = BTreeMap::new();
     if let Some(target) = &args.target {
         let argument = args::with_name(target, args.name.as_deref());

@@ -50,7 +50,7 @@ pub async fn run(args: &HistoryArgs) -> Result<()> {
         }
         None => ObjectId::new("", "", namespace, ""),
     };
-    let range = args::range(&client, args.since, args.routine)?;
+    let range = args::range(&client, args.since, args.routine).await?;
     let mut changes = Vec::new();
     let mut has_more = false;
     let collect = |change| {

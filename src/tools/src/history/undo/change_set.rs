@@ -41,7 +41,7 @@ impl<'a> ChangeSet<'a> {
         } else {
             &client.kube.namespace
         };
-        let range = range(client, args.since, false)?;
+        let range = range(client, args.since, false).await?;
         let since = range.since.unwrap_or(client.now);
         let until = args
             .until
