@@ -16,8 +16,8 @@ This page is generated from the metrics endpoints. A metric with labels appears 
 only after its first sample. [Monitoring](../how-to/monitoring.md) explains how to scrape them.
 ";
 
-/// The heading of each section, and the API path that serves its metrics.
-const ENDPOINTS: [(&str, &str); 10] = [
+/// The heading of each section, and the API path or the URL on a node that serves its metrics.
+const ENDPOINTS: [(&str, &str); 11] = [
     ("Server: `/metrics`", "/metrics"),
     ("Server: `/metrics/slis`", "/metrics/slis"),
     ("Server: `/metrics/store`", "/metrics/store"),
@@ -43,9 +43,14 @@ const ENDPOINTS: [(&str, &str); 10] = [
         "Node: `/metrics/slis`",
         "/api/v1/nodes/node-1/proxy/metrics/slis",
     ),
+    (
+        "Node, port 10249: `/metrics`",
+        "http://127.0.0.1:10249/metrics",
+    ),
 ];
 
-/// Has limits and a probe, because some metrics exist only for such containers.
+/// `web` has limits and a probe, because some metrics exist only for such containers. `scraper`
+/// reaches the node's loopback address.
 const WORKLOAD: &str = "
 apiVersion: apps/v1
 kind: Deployment
@@ -60,6 +65,17 @@ spec:
         image: kontiki.dev/demo:1
         resources: {limits: {cpu: 1, memory: 64Mi}}
         readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: scraper}
+spec:
+  selector: {matchLabels: {app: scraper}}
+  template:
+    metadata: {labels: {app: scraper}}
+    spec:
+      hostNetwork: true
+      containers: [{name: c, image: 'kontiki.dev/demo:1', args: [pause]}]
 ";
 
 /// Table rows by metric name.
@@ -107,6 +123,7 @@ fn exported_metrics_are_documented() {
     };
     cluster.apply(WORKLOAD);
     cluster.kubectl("rollout status deployment web --timeout=120s");
+    cluster.kubectl("rollout status deployment scraper --timeout=120s");
     cluster.wait_for_output(
         "get --raw /api/v1/nodes/node-1/proxy/metrics/resource",
         "pod_cpu_usage_seconds_total{",
@@ -117,7 +134,12 @@ fn exported_metrics_are_documented() {
     let mut undocumented = Vec::new();
     for (heading, path) in ENDPOINTS {
         let mut rows = documented_rows(&page, heading);
-        let exported = exported_rows(&cluster.kubectl(&format!("get --raw {path}")));
+        let scrape = if path.starts_with('/') {
+            format!("get --raw {path}")
+        } else {
+            format!("exec deployment/scraper -- /demo get {path} 60")
+        };
+        let exported = exported_rows(&cluster.kubectl(&scrape));
         assert!(!exported.is_empty(), "{path} exports no metrics");
         for (name, row) in exported {
             if rows.insert(name, row.clone()).as_ref() != Some(&row) {
@@ -171,4 +193,19 @@ fn documented_metrics_exist_in_the_source() {
     );
     names.retain(|name| !is_registered(name));
     assert_eq!(names, [""; 0], "{PAGE} lists metrics that do not exist");
+}
+
+/// Finds the metrics that the test cluster never samples. Their rows are added by hand.
+#[test]
+fn registered_metrics_are_documented() {
+    let page = read_page();
+    let source: String = all_rust_files().into_iter().map(|(_, text)| text).collect();
+    let mut names: Vec<&str> = source
+        .split("registry.register(")
+        .filter_map(|call| call.trim_start().strip_prefix('"')?.split('"').next())
+        .filter(|name| name.starts_with(char::is_alphabetic))
+        .collect();
+    assert!(names.len() > 20, "only {names:?} are registered");
+    names.retain(|name| !page.contains(name));
+    assert_eq!(names, [""; 0], "{PAGE} lacks these metrics");
 }
