@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::heartbeat::HeartbeatNode;
+use super::raw_watch;
 use crate::stats::Histogram;
 
 pub(super) const ACCEPT_JSON: &str = "application/json";
@@ -391,26 +392,24 @@ impl PodLoad<'_> {
         numbers: impl ExactSizeIterator<Item = u32>,
         size: LoadArgs,
     ) -> Result<RoundResult> {
-        let query = format!("?watch=true&resourceVersion={}", self.revision().await?);
-        let opening = stream::iter(0..size.watchers)
-            .map(|_| self.send_request(Method::GET, &query, ACCEPT_JSON, &Value::Null));
+        let revision = self.revision().await?;
+        let open = async |revision: String| {
+            let query = format!("?watch=true&resourceVersion={revision}");
+            self.send_request(Method::GET, &query, ACCEPT_JSON, &Value::Null)
+                .await
+        };
+        let opening = stream::iter(0..size.watchers).map(|_| open(revision.clone()));
         let watches: Vec<_> = opening
             .buffer_unordered(size.clients.into())
             .try_collect()
             .await?;
         let start = Instant::now();
         let changes = numbers.len();
-        let receiving = try_join_all(watches.into_iter().map(|mut watch| async move {
-            let mut received = 0;
-            while received < changes {
-                let chunk = watch
-                    .chunk()
-                    .await?
-                    .context("the server closed a watch: try fewer --watchers")?;
-                received += memchr::memchr_iter(b'\n', &chunk).count();
-            }
-            anyhow::Ok(())
-        }));
+        let receiving = try_join_all(
+            watches
+                .into_iter()
+                .map(|watch| raw_watch::receive(watch, revision.clone(), changes, &open)),
+        );
         let (result, _) = tokio::try_join!(
             self.run_requests(Workload::Watch, numbers, size.clients),
             receiving

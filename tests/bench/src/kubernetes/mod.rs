@@ -7,6 +7,7 @@
 //! - `metrics`: reads a server's metrics.
 //! - `pod_clients`: the typed client of each protocol.
 //! - `load`: its workloads.
+//! - `raw_watch`: the client of the `watch` workload.
 //! - `heartbeat`: simulated node heartbeats.
 //! - `servers`: the API servers that it starts.
 //! - `cluster`: `kontiki bench cluster`.
@@ -19,6 +20,7 @@ mod load;
 mod metrics;
 mod pod_clients;
 mod protocols;
+mod raw_watch;
 mod servers;
 pub(crate) mod services;
 mod target;

@@ -14,6 +14,7 @@ use tonic::transport::Channel;
 
 use self::generated::pods_client::PodsClient;
 use super::load::{ACCEPT_JSON, PodLoad};
+use super::raw_watch::MAX_RESUMES_PER_EVENT;
 
 #[allow(clippy::all, dead_code, unreachable_pub)]
 mod generated {
@@ -24,7 +25,6 @@ mod generated {
 const GRPC_PREFIX_BYTES: usize = 5;
 /// The size of the prefix of each event in a REST watch with protobuf.
 const EVENT_PREFIX_BYTES: usize = 4;
-const MAX_RESUMES_PER_EVENT: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
