@@ -125,6 +125,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn server_without_tls_gets_no_credentials() {
+        let cluster = |url: &str| json!({"server": url, "certificate-authority-data": "Q0E="});
+        let mut file = json!({"users": [{"name": "u", "user": {"token": "t"}}]});
+        set_context(&mut file, "a", &cluster("https://one"), "u");
+        set_context(&mut file, "a-proxy", &cluster("http://two"), "u");
+        let mut config = Kubeconfig::default();
+        config.merge(Path::new("/config"), &file, FILES).unwrap();
+        let plain = config.context(Some("a-proxy")).unwrap();
+        assert_eq!(plain.user.token().unwrap(), None);
+        let secure = config.context(Some("a")).unwrap();
+        assert_eq!(secure.user.token().unwrap().as_deref(), Some("t"));
+        assert_eq!(secure.servers, ["https://one"]);
+    }
+
+    #[test]
     fn utf16_kubeconfig_and_token_file_are_read() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = json!({"server": "https://one", "certificate-authority": "ca.pem"});

@@ -82,7 +82,12 @@ impl Kubeconfig {
         })?;
         let context = self.find("context", name)?;
         let cluster = self.find("cluster", context.text("cluster").unwrap_or_default())?;
-        let user = self.find("user", context.text("user").unwrap_or_default())?;
+        let user_name = context.text("user").unwrap_or_default();
+        let mut user = self.find("user", user_name)?.clone();
+        // As in client-go, credentials are never sent in clear text.
+        if !cluster.uses_tls() {
+            user.fields = Value::Null;
+        }
         let others = self.of_kind("cluster").filter(|e| e.is_server_of(cluster));
         let mut servers = Vec::new();
         for url in std::iter::once(cluster.server()?).chain(others.filter_map(|e| e.text("server")))
@@ -97,7 +102,7 @@ impl Kubeconfig {
             servers,
             namespace: context.text("namespace").unwrap_or("default").to_owned(),
             cluster: cluster.clone(),
-            user: user.clone(),
+            user,
         })
     }
 
@@ -225,10 +230,16 @@ impl Entry {
         }
     }
 
+    fn uses_tls(&self) -> bool {
+        let url = self.text("server").and_then(|url| url.split_once("://"));
+        url.is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("https"))
+    }
+
     /// `kontiki up` and `kontiki login` name the entry of each server `CLUSTER-SUFFIX`. An entry
     /// whose CA is unknown belongs to another cluster.
     fn is_server_of(&self, cluster: &Self) -> bool {
         self.name.starts_with(&format!("{}-", cluster.name))
+            && self.uses_tls() == cluster.uses_tls()
             && ["tls-server-name", "proxy-url"]
                 .iter()
                 .all(|field| self.text(field) == cluster.text(field))
