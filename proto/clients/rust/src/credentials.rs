@@ -1,6 +1,6 @@
 //! Loads the credentials of a kubeconfig's context, from its fields, its files or its plugin.
 
-use std::io::IsTerminal as _;
+use std::io::{ErrorKind, IsTerminal as _};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
+use tokio::process::Command;
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::error::{Error, Result};
@@ -103,6 +104,30 @@ fn cluster_info(cluster: &Entry) -> Result<Value> {
     }))
 }
 
+fn plugin_command(user: &Entry) -> Result<Command> {
+    let exec = &user.fields["exec"];
+    let program = match exec["command"].as_str().unwrap_or_default() {
+        path if path.contains('/') => user.resolve(path),
+        name => name.into(),
+    };
+    let list = |field: &str| exec[field].as_array().into_iter().flatten();
+    let text = |value: &Value| match value {
+        Value::Null => Ok(String::new()),
+        Value::String(text) => Ok(text.clone()),
+        _ => Err(Error::Config(format!(
+            "the values in exec.args and exec.env of {user} must be strings: put them in quotes"
+        ))),
+    };
+    let mut command = Command::new(program);
+    for argument in list("args") {
+        command.arg(text(argument)?);
+    }
+    for variable in list("env") {
+        command.env(text(&variable["name"])?, text(&variable["value"])?);
+    }
+    Ok(command)
+}
+
 async fn run_plugin(context: &Context, caller: Caller) -> Result<ExecStatus> {
     let user = &context.user;
     let exec = &user.fields["exec"];
@@ -117,11 +142,6 @@ async fn run_plugin(context: &Context, caller: Caller) -> Result<ExecStatus> {
              supported without a terminal: use a token or a client certificate"
         )));
     }
-    let program = match exec["command"].as_str().unwrap_or_default() {
-        path if path.contains('/') => user.resolve(path),
-        name => name.into(),
-    };
-    let list = |field: &str| exec[field].as_array().into_iter().flatten();
     let mut request = json!({
         "apiVersion": exec["apiVersion"],
         "kind": "ExecCredential",
@@ -130,9 +150,7 @@ async fn run_plugin(context: &Context, caller: Caller) -> Result<ExecStatus> {
     if exec["provideClusterInfo"] == true {
         request["spec"]["cluster"] = cluster_info(&context.cluster)?;
     }
-    let child = tokio::process::Command::new(program)
-        .args(list("args").filter_map(Value::as_str))
-        .envs(list("env").filter_map(|pair| pair["name"].as_str().zip(pair["value"].as_str())))
+    let child = plugin_command(user)?
         .env("KUBERNETES_EXEC_INFO", request.to_string())
         .stdin(if is_interactive {
             Stdio::inherit()
@@ -142,7 +160,13 @@ async fn run_plugin(context: &Context, caller: Caller) -> Result<ExecStatus> {
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| plugin_error(user, &error))?;
+        .map_err(|error| match exec["installHint"].as_str() {
+            Some(hint) if error.kind() == ErrorKind::NotFound => {
+                let hint = hint.replace(|c: char| c.is_control() && c != '\n', " ");
+                plugin_error(user, &format!("{error}\n{hint}"))
+            }
+            _ => plugin_error(user, &error),
+        })?;
     let output = tokio::time::timeout(timeout, child.wait_with_output())
         .await
         .map_err(|error| plugin_error(user, &error))?
@@ -150,8 +174,19 @@ async fn run_plugin(context: &Context, caller: Caller) -> Result<ExecStatus> {
     if !output.status.success() {
         return Err(plugin_error(user, &output.status));
     }
-    let ExecCredential { mut status } =
-        serde_json::from_slice(&output.stdout).map_err(|error| plugin_error(user, &error))?;
+    parse_plugin_output(user, &output.stdout)
+}
+
+fn parse_plugin_output(user: &Entry, output: &[u8]) -> Result<ExecStatus> {
+    // The parser's message can quote the token.
+    let ExecCredential { mut status } = serde_json::from_slice(output).map_err(|error| {
+        let cause = format!(
+            "its output is not an ExecCredential with a status (line {}, column {})",
+            error.line(),
+            error.column()
+        );
+        plugin_error(user, &cause)
+    })?;
     // As in client-go, an empty field is not set.
     for field in [
         &mut status.token,
@@ -210,6 +245,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn key_without_a_certificate_is_not_read() {
+        let (credentials, _) = load_user("token: t, client-key: missing").await.unwrap();
+        assert_eq!(credentials.identity, None);
+    }
+
+    #[tokio::test]
+    async fn error_does_not_quote_the_output_of_a_plugin() {
+        let user = r#"exec: {command: echo, args: ['"PLANTED"']}"#;
+        let error = load_user(user).await.err().unwrap().to_string();
+        assert!(!error.contains("PLANTED"), "{error}");
+    }
+
+    #[tokio::test]
     async fn unusable_credentials_are_errors() {
         for (user, expected) in [
             ("client-certificate-data: Y2E=", "no client-key"),
@@ -219,6 +267,9 @@ mod tests {
                 "exec: {command: echo, args: ['{\"status\": {}}']}",
                 "neither",
             ),
+            ("exec: {command: ./a, installHint: Get it}", "\nGet it"),
+            ("exec: {command: echo, args: [8000]}", "must be strings"),
+            ("exec: {env: [{name: A, value: 1}]}", "must be strings"),
             ("exec: {interactiveMode: Always}", "not supported"),
         ] {
             let error = load_user(user).await.err().unwrap().to_string();

@@ -222,12 +222,13 @@ impl Entry {
 
     /// Returns a user's certificate and its key. As in client-go, a key alone has no effect.
     pub fn identity(&self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
-        match (self.pem("client-certificate")?, self.pem("client-key")?) {
-            (Some(_), None) => Err(Error::Config(format!(
-                "{self} has a client-certificate but no client-key"
-            ))),
-            (certificate, key) => Ok(certificate.zip(key)),
-        }
+        let Some(certificate) = self.pem("client-certificate")? else {
+            return Ok(None);
+        };
+        let key = self.pem("client-key")?.ok_or_else(|| {
+            Error::Config(format!("{self} has a client-certificate but no client-key"))
+        })?;
+        Ok(Some((certificate, key)))
     }
 
     fn uses_tls(&self) -> bool {
