@@ -14,6 +14,7 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::Mutex;
+use tonic::Code;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
@@ -119,11 +120,22 @@ impl Connector {
             async move {
                 let credentials = connector.credentials().await.map_err(ChannelError::new)?;
                 request.headers_mut().extend(headers(&credentials));
-                channel.oneshot(request).await
+                let response = channel.oneshot(request).await?;
+                if is_unauthenticated(&response) {
+                    connector.expire(&credentials).await;
+                }
+                Ok::<_, ChannelError>(response)
             }
         };
         Channel::new(tower::service_fn(send))
     }
+}
+
+/// A channel carries both REST and gRPC requests.
+fn is_unauthenticated(response: &http::Response<Body>) -> bool {
+    let code = response.headers().get("grpc-status");
+    response.status() == http::StatusCode::UNAUTHORIZED
+        || code.is_some_and(|code| Code::from_bytes(code.as_bytes()) == Code::Unauthenticated)
 }
 
 pub fn client_tls(credentials: &Credentials) -> ClientTls {
@@ -212,5 +224,12 @@ mod tests {
         connector.expire(&rejected).await;
         let renewed = connector.credentials().await.unwrap();
         assert_eq!(headers(&renewed)["authorization"], "Bearer c");
+
+        std::fs::write(&output, r#"{"status": {"token": "d"}}"#).unwrap();
+        let unauthenticated = http::Request::builder().header("grpc-status", "16");
+        let request = unauthenticated.body(Body::empty()).unwrap();
+        channel.oneshot(request).await.unwrap();
+        let renewed = connector.credentials().await.unwrap();
+        assert_eq!(headers(&renewed)["authorization"], "Bearer d");
     }
 }
