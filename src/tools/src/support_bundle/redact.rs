@@ -8,7 +8,7 @@ use serde_json::Value;
 pub(super) const REDACTED: &str = "[redacted]";
 
 /// A match is replaced, except for its first group.
-const PATTERNS: [&str; 9] = [
+const PATTERNS: [&str; 10] = [
     // A private key, also if it has lost its end or its beginning, or is encoded once more.
     r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*-----|\z)",
     r"(?:[A-Za-z0-9+/=]+\r?\n)+-----END [A-Z ]*PRIVATE KEY-----",
@@ -16,13 +16,16 @@ const PATTERNS: [&str; 9] = [
     // A JWT, and a join token.
     r"eyJ[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*",
     r"((?:server|agent|admin|user)\.)[A-Za-z0-9_-]{64,}",
-    // The user and password in a URL, and an Authorization header.
+    // The user and password in a URL or a MySQL DSN, and an Authorization header.
     r#"(://)(?:[^/\s":]+:[^\s"]*|[^/\s"]+)@"#,
+    r"(:)\S+@tcp",
     r"(?i)((?:bearer|basic) )[a-z0-9._~+/=-]{8,}",
     // A value whose name gives it away.
-    r#"(?ix)((?:passw(?:or)?d|secret|token|credential|signature|(?-u:\b)(?:pass|passphrase|sig)
-        |(?:api|access|private|secret).?key)
-        \\?"?\ ?[=:]\ ?) (?:\\".*?\\"|"(?:\\.|[^"\\])*"|'[^']*'|\S+)"#,
+    r#"(?ix)((?:passw(?:or)?d|pwd|secret|token|credentials?|signature|"auth
+        |(?:(?-u:\b)|_)(?:pass|passphrase|sig)|(?:api|access|account|private|secret).?key)
+        \\?"?\ *[=:]\ *
+        |--[a-z-]*(?:password|token)\ +|authorization:\ token\ +)
+        (?:\\".*?\\"|"(?:\\.|[^"\\])*"|'[^']*'|\S+)"#,
     // The rest of a message that quotes a program's output, a command, a variable or a field.
     r"(?sx)(probe\ (?:failed|warning|errored)|\ output=|PostStartHookError|exec:|Invalid\ value:
         |environment\ variable|credential\ provider) .*[^\n]",
@@ -106,6 +109,15 @@ mod tests {
             r#"environment variable value can't contain null(\x00): "A=PLANTED""#,
             "credential provider /bin/a: exit status 1: PLANTED",
             "Authorization: Bearer PLANTED12",
+            "Authorization: token PLANTED",
+            "dial app:PLANTED@tcp(db:3306)/shop",
+            "mysql --password PLANTED",
+            "password:  PLANTED",
+            "credentials: PLANTED",
+            "DB_PASS=PLANTED",
+            "Server=db;Pwd=PLANTED;",
+            "AccountKey=PLANTED==",
+            r#"config {"auth":"PLANTED"}"#,
             "AWS_SECRET_ACCESS_KEY=PLANTED",
             r#"{"password": "a \" PLANTED"}"#,
             r#"error="{\"token\":\"a PLANTED\"}""#,
