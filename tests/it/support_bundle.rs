@@ -140,3 +140,14 @@ fn broken_configuration_does_not_cost_the_journals() {
     ];
     host.check_bundle(dir, "2m", &expected);
 }
+
+#[test]
+fn kubeconfig_that_hangs_costs_only_the_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"mkfifo pipe &&
+        exec "$0" support-bundle --kubeconfig=pipe --config=none --data-dir=. --timeout=1s"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).arg(kontiki_binary());
+    let printed = run(shell.current_dir(dir.path()), TIMEOUT).expect_ok();
+    assert!(printed.contains("cluster: timed out"), "{printed}");
+}

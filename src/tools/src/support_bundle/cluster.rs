@@ -27,7 +27,9 @@ const PAGE_SIZE: &str = "250";
 
 pub(super) async fn collect(kube: Result<KubeArgs>, deadline: Instant) -> Vec<Part> {
     let connect = async {
-        let client = kube?.connect()?;
+        let kube = kube?;
+        // The kubeconfig can be a pipe whose writer hangs.
+        let client = tokio::task::spawn_blocking(move || kube.connect()).await??;
         // Otherwise each request would run a failing credential plugin again.
         client.load_credentials().await?;
         Ok(client)
