@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use kontiki_skip::{have, have_root};
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::{Cluster, Output, run};
 use kontiki_wait::TIMEOUT;
@@ -150,4 +151,29 @@ fn kubeconfig_that_hangs_costs_only_the_cluster() {
     shell.args(["-c", script]).arg(kontiki_binary());
     let printed = run(shell.current_dir(dir.path()), TIMEOUT).expect_ok();
     assert!(printed.contains("cluster: timed out"), "{printed}");
+}
+
+#[test]
+fn ordinary_user_is_told_that_the_installation_needs_root() {
+    if !have_root() || !have("unshare") || !have("setpriv") {
+        return;
+    }
+    // The user may be unable to reach the binary by its path, so root opens it.
+    let script = r#"exec 3<"$0"
+        mount -t tmpfs tmpfs /etc
+        cd /etc
+        eval "$1"
+        exec setpriv --reuid=65534 --regid=65534 --clear-groups env -i HOME=/etc \
+            /proc/self/fd/3 support-bundle --timeout=1s"#;
+    for (install, is_told) in [
+        ("", false),
+        ("mkdir -m 700 kontiki", true),
+        ("mkdir -m 755 kontiki; touch kontiki/config.yaml", true),
+    ] {
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--mount", "--net", "sh", "-ec", script]);
+        let printed = run(unshare.arg(kontiki_binary()).arg(install), TIMEOUT).expect_ok();
+        let warning = "incomplete: host/config.json: run the command as root";
+        assert_eq!(printed.contains(warning), is_told, "{install}: {printed}");
+    }
 }
