@@ -100,6 +100,8 @@ users: [{name: u}]";
         assert!(stderr.contains(note), "{stderr}");
         assert!(stderr.contains("/kubeconfig --context kontiki"), "{stderr}");
     }
+    let [_, stderr] = run(&cluster.file("misspelled"), &["status"]);
+    assert!(stderr.contains("/misspelled"), "{stderr}");
     let [stdout, stderr] = run(Path::new(""), &["status"]);
     assert!(stdout.contains("PID"), "{stderr}");
     assert!(stderr.contains("add --context prod"), "{stderr}");

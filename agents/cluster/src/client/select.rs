@@ -112,6 +112,13 @@ impl KubeArgs {
 
     fn resolve(&self) -> Result<Context> {
         let files = self.files();
+        if let Some(list) = kubeconfig_variable() {
+            ensure!(
+                !files.is_empty(),
+                "no kubeconfig found at {}: correct or unset KUBECONFIG",
+                list.display()
+            );
+        }
         ensure!(
             !files.is_empty(),
             "no kubeconfig found: specify one with --kubeconfig or KUBECONFIG, or start a cluster \
