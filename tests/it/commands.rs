@@ -252,12 +252,16 @@ fn bash_completes_the_flags_of_a_command() {
     let script = r#"source <("$0" completion bash)
         COMP_WORDS=(kontiki support-bundle --time) COMP_CWORD=2
         _kontiki kontiki --time support-bundle
+        echo "${COMPREPLY[@]}"
+        # The hidden command `watchdog` is not offered.
+        COMP_WORDS=(kontiki w) COMP_CWORD=1
+        _kontiki kontiki w kontiki
         echo "${COMPREPLY[@]}""#;
     let mut bash = Command::new("bash");
     bash.args(["-c", script]).arg(kontiki_binary());
     assert_eq!(
         run(&mut bash, kontiki_wait::TIMEOUT).expect_ok(),
-        "--timeout\n"
+        "--timeout\nwhy\n"
     );
 }
 
