@@ -80,8 +80,8 @@ pub struct Findings {
     pub vacuous: Vec<String>,
     /// Faults that were skipped, with the reason.
     pub skipped: Vec<String>,
-    /// Checks that passed, with the counts of what each one verified.
-    pub passed: Vec<String>,
+    /// Checks that had something to verify, and found no violation.
+    pub passed: Vec<&'static str>,
     /// Checks that had nothing to verify and that the plan does not require.
     pub unexercised: Vec<&'static str>,
     /// Checks that failed and that the plan allows to fail, with the number of violations and the
@@ -185,11 +185,11 @@ impl Findings {
     /// A check that had nothing to verify makes the run vacuous if the plan names the check or has
     /// a workload meant to exercise it.
     pub fn add_check_outcomes(&mut self, plan: &Plan, outcomes: Vec<Outcome>) {
-        let history_checks = CHECKS
+        let implemented = CHECKS
             .iter()
-            .filter(|check| matches!(check.evaluator, Evaluator::History(_)));
+            .filter(|check| !matches!(check.evaluator, Evaluator::NotImplemented(_)));
         self.excluded.extend(
-            history_checks
+            implemented
                 .map(|check| check.name)
                 .filter(|name| outcomes.iter().all(|outcome| outcome.check != *name)),
         );
@@ -214,32 +214,20 @@ impl Findings {
                     ));
                 }
                 check::Verdict::Fail(violations) => self.violations.extend(violations),
-                check::Verdict::Pass => {
-                    let counts: Vec<String> = outcome
-                        .counts
-                        .iter()
-                        .map(|(counter, n)| format!("{n} {counter}"))
-                        .collect();
-                    self.passed
-                        .push(format!("{} ({})", outcome.check, counts.join(", ")));
-                }
-                check::Verdict::Vacuous(missing) => {
-                    let required = !plan.expect.checks.is_empty()
-                        || plan
-                            .workload
-                            .required_checks()
-                            .any(|name| name == outcome.check);
-                    if required {
-                        self.vacuous.push(format!(
-                            "{} saw no {}",
-                            outcome.check,
-                            missing.join(", no ")
-                        ));
-                    } else {
-                        self.unexercised.push(outcome.check);
-                    }
-                }
+                check::Verdict::Pass => self.passed.push(outcome.check),
+                check::Verdict::Vacuous(missing) => self.add_vacuous(plan, outcome.check, &missing),
             }
+        }
+    }
+
+    fn add_vacuous(&mut self, plan: &Plan, check: &'static str, missing: &[&str]) {
+        let is_required = !plan.expect.checks.is_empty()
+            || plan.workload.required_checks().any(|name| name == check);
+        if is_required {
+            self.vacuous
+                .push(format!("{check} saw no {}", missing.join(", no ")));
+        } else {
+            self.unexercised.push(check);
         }
     }
 
@@ -282,6 +270,19 @@ impl Findings {
         }
         self.check_coverage(plan, history, impacts.len(), elections);
         self.check_availability(plan, impacts, converged);
+        if self.passed.contains(&"availability") && !has_availability_bound(plan, impacts) {
+            self.excluded.push("availability");
+            self.add_vacuous(plan, "availability", &["fault to which a bound applies"]);
+        }
+        let is_covered = self.vacuous.is_empty() && self.unproven.is_empty();
+        self.passed.retain(|name| {
+            !self.excluded.contains(name)
+                && self
+                    .bound_violations
+                    .iter()
+                    .all(|found| found.check != *name)
+                && (is_covered || *name != "coverage")
+        });
     }
 
     fn check_coverage(&mut self, plan: &Plan, history: &History, faults: usize, elections: usize) {
@@ -362,6 +363,7 @@ impl Findings {
                 bounds.converge,
             ),
             Err(missing) if is_allowed_to_fail(plan, "converge") => {
+                self.excluded.push("converge");
                 self.allowed_failures.push(format!("converge: {missing:#}"))
             }
             Err(missing) => self
@@ -434,7 +436,7 @@ impl Findings {
     pub fn print(&self, plan: &Plan, history: &History, impacts: &[FaultImpact]) {
         if plan.application.is_empty() || !history.ops.is_empty() {
             Self::print_store_figures(history, impacts);
-            println!("passed: {}", self.passed.join("; "));
+            println!("passed: {}", self.passed.join(", "));
         }
         for ProbeResult { status, .. } in &self.probes {
             println!("{status}");
@@ -489,6 +491,16 @@ impl Findings {
             verdict => verdict.label(),
         }
     }
+}
+
+/// Returns whether the check `availability` has anything to verify.
+fn has_availability_bound(plan: &Plan, impacts: &[FaultImpact]) -> bool {
+    let bounds = &plan.expect.availability;
+    let is_bounded = |impact: &FaultImpact| {
+        plan.workload.kv.clients > 0 || (bounds.leader_p99.is_some() && impact.leader_ms.is_some())
+    };
+    bounds.converge.is_some()
+        || (plan.budget.mode == Mode::WithinModel && impacts.iter().any(is_bounded))
 }
 
 fn is_allowed_to_fail(plan: &Plan, check: &str) -> bool {
@@ -597,5 +609,18 @@ mod tests {
         let findings = Findings::with_command_exit_code(Some(7));
         assert_eq!(findings.exit_code(), 7);
         assert_eq!(findings.headline(&History::default()), "FAILED");
+    }
+
+    #[test]
+    fn only_checks_that_ran_and_succeeded_are_listed_as_passed() {
+        let plan = builtin::plan("crash").unwrap();
+        let history = History {
+            ended_at: Some(1),
+            ..History::default()
+        };
+        let mut findings = Findings::default();
+        findings.add_check_outcomes(&plan, check::run_checks(&history));
+        findings.evaluate_run(&plan, &history, &[], 0, &Err(anyhow::anyhow!("down")));
+        assert_eq!(findings.passed, ["panic", "invariant"]);
     }
 }

@@ -10,9 +10,11 @@
 //! - [`users`]: checks of what users and operators notice while a server is sick.
 //! - `minority`: which faults leave a healthy majority of the servers.
 //! - [`growth`]: the check for leaks in a soak run.
+//! - `harness`: which of its own checks the harness has run.
 //! - `table`: the list of all checks and rules.
 
 pub mod growth;
+mod harness;
 pub mod kube;
 mod minority;
 pub mod store;
@@ -195,18 +197,24 @@ impl Tally {
     }
 }
 
-/// Runs every implemented check on a history, in the order of `RULES`.
+/// Runs every implemented check on a history, in the order of [`CHECKS`].
 ///
 /// An alarm that the harness recorded becomes a violation of the check that it names.
 pub fn run_checks(history: &History) -> Vec<Outcome> {
+    run_selected(history, |_| true)
+}
+
+/// Like [`run_checks`], but only for the checks whose names `is_selected` accepts.
+pub fn run_selected(history: &History, is_selected: fn(&str) -> bool) -> Vec<Outcome> {
     CHECKS
         .iter()
+        .filter(|check| is_selected(check.name))
         .filter_map(|check| {
             let mut outcome = match check.evaluator {
                 Evaluator::History(check_history) => check_history(history),
-                Evaluator::Harness => Outcome {
+                Evaluator::Harness(verdict_of) => Outcome {
                     check: check.name,
-                    verdict: Verdict::Pass,
+                    verdict: verdict_of(history),
                     counts: BTreeMap::new(),
                 },
                 Evaluator::NotImplemented(_) => return None,

@@ -4,7 +4,7 @@
 use super::store::{
     durability, lease, linearizability, monotonic, raft, serializable, state_hash, watch,
 };
-use super::{Outcome, growth, kube, users};
+use super::{Outcome, Verdict, growth, harness, kube, users};
 use crate::history::History;
 
 /// The definition of a check.
@@ -22,8 +22,9 @@ pub struct Check {
 pub enum Evaluator {
     /// By a function of the recorded history.
     History(fn(&History) -> Outcome),
-    /// By the harness while it runs the plan. The harness records a violation as an alarm.
-    Harness,
+    /// By the harness while it runs the plan. The harness records a violation as an alarm. The
+    /// function returns the verdict if there is none.
+    Harness(fn(&History) -> Verdict),
     /// The check is not evaluated, for this reason.
     NotImplemented(&'static str),
 }
@@ -334,18 +335,18 @@ pub const CHECKS: &[Check] = &[
         name: "panic",
         predicate: "no Kontiki component panics and no member stops permanently under faults that \
                     Kontiki is designed to survive",
-        evaluator: Evaluator::Harness,
+        evaluator: Evaluator::Harness(harness::at_end),
     },
     Check {
         name: "invariant",
         predicate: "no member violates an internal invariant (`base::invariant`)",
-        evaluator: Evaluator::Harness,
+        evaluator: Evaluator::Harness(harness::at_end),
     },
     Check {
         name: "converge",
         predicate: "after the last fault, the cluster serves requests again within the time \
                     limit",
-        evaluator: Evaluator::Harness,
+        evaluator: Evaluator::Harness(harness::at_end),
     },
     Check {
         name: "restore",
@@ -354,19 +355,19 @@ pub const CHECKS: &[Check] = &[
                     backup can have it; a restore of the latest state succeeds, and has the last \
                     change; the oldest revisions expire first; and another cluster's backups stay \
                     as they are",
-        evaluator: Evaluator::Harness,
+        evaluator: Evaluator::Harness(harness::restore),
     },
     Check {
         name: "availability",
         predicate: "while the faults are within what the cluster tolerates, writes are \
                     acknowledged again within 10 s of any fault, and within the plan's limits",
-        evaluator: Evaluator::Harness,
+        evaluator: Evaluator::Harness(harness::availability),
     },
     Check {
         name: "coverage",
         predicate: "the run did what its plan requires: faults took effect, and operations \
                     succeeded between them",
-        evaluator: Evaluator::Harness,
+        evaluator: Evaluator::Harness(harness::at_end),
     },
 ];
 

@@ -128,7 +128,7 @@ pub(super) fn topics() -> Vec<Topic> {
     topics.extend(CHECKS.iter().map(|check| {
         let note = match check.evaluator {
             Evaluator::NotImplemented(reason) => &format!(" (NOT IMPLEMENTED: {reason})"),
-            Evaluator::Harness => " (verified by the harness while the plan runs)",
+            Evaluator::Harness(_) => " (verified by the harness while the plan runs)",
             Evaluator::History(_) => "",
         };
         Topic::new("check", check.name, &[check.predicate, note].concat())

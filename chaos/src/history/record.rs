@@ -217,6 +217,8 @@ pub struct Header {
     /// Real-process mode only: whether no client deleted what a ReplicaSet, Deployment or CronJob
     /// controls or force-deleted a pod, and all agents ran the version under test.
     pub deletions_are_known: bool,
+    /// Simulation only: whether backups were restored and compared with the history.
+    pub restored_backups: bool,
     /// Whether no faults were requested. Any other run in which no fault took effect does not pass.
     pub baseline: bool,
     /// Wall-clock time of the start, in milliseconds since the Unix epoch; 0 in a simulation.

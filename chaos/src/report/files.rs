@@ -324,4 +324,21 @@ mod tests {
             "{terminal}"
         );
     }
+
+    #[test]
+    fn check_that_did_not_run_does_not_pass() {
+        let passed = |history: &History| {
+            let rows = ReportData::new(history, &run_checks(history)).checks;
+            ["panic", "availability", "restore"].map(|name| {
+                rows.iter()
+                    .any(|row| row.name == name && row.verdict == "pass")
+            })
+        };
+        let mut history = passing_history();
+        assert_eq!(passed(&history), [true, true, false]);
+        history.header.mode = "sim".into();
+        assert_eq!(passed(&history), [true, false, false]);
+        history.ended_at = None;
+        assert_eq!(passed(&history), [false; 3], "the harness was killed");
+    }
 }

@@ -234,6 +234,7 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
             .faults
             .insert("backup-outage", (restores.outages, 0));
         outcome.checks.insert("restore", restores.compared > 0);
+        outcome.history.header.restored_backups = restores.compared > 0;
     }
     if schedule.knobs.nodes > 0 {
         outcome.ops.insert(

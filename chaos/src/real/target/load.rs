@@ -14,8 +14,7 @@ use kontiki_control::Kind;
 use tonic::Code;
 
 use super::api::{self, ExternalCluster, config_map_value};
-use crate::check::Outcome;
-use crate::check::store::linearizability;
+use crate::check::{self, Outcome};
 use crate::history::{CONFLICT_PREFIX, Change, History, OpRequest, OpResponse, Record};
 use crate::load::kv::RunContext;
 use crate::plan::PlanRng;
@@ -151,7 +150,9 @@ pub(super) async fn record_changes(
 
 /// Runs the checks that apply to an existing cluster.
 pub(super) fn run_checks(history: &History) -> Vec<Outcome> {
-    vec![linearizability::check(history)]
+    check::run_selected(history, |name| {
+        matches!(name, "linearizable" | "converge" | "coverage")
+    })
 }
 
 #[cfg(test)]
