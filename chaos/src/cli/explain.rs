@@ -65,8 +65,8 @@ pub(super) fn run(name: &str, output: OutputArgs) -> anyhow::Result<()> {
         "unknown fault, plan, check or mutant {name:?}; run `kontiki chaos list` to see all names"
     );
     let plan = builtin::plan(name);
+    let yaml = plan.as_ref().map(Plan::to_yaml).transpose()?;
     output.print(&json!({ "topics": topics, "plan": plan }), || {
-        let yaml = plan.as_ref().map(Plan::to_yaml);
         let yaml =
             yaml.map(|yaml| format!("plan as YAML:\n{}", yaml.trim_end()).replace('\n', "\n    "));
         let parts: Vec<_> = topics.iter().map(ToString::to_string).chain(yaml).collect();

@@ -199,7 +199,7 @@ async fn dispatch(args: &ChaosArgs, config: &HarnessConfig) -> anyhow::Result<u8
         ChaosCommand::List(output) => list::run(*output)?,
         ChaosCommand::Explain { name, output } => explain::run(name, *output)?,
         ChaosCommand::Schema => println!("{}", serde_json::to_string_pretty(&Plan::schema())?),
-        ChaosCommand::Plan { name } => print!("{}", Plan::find(name)?.to_yaml()),
+        ChaosCommand::Plan { name } => print!("{}", Plan::find(name)?.to_yaml()?),
         ChaosCommand::Doctor(output) => {
             return report(*output, Box::pin(crate::real::doctor::run())).await;
         }

@@ -139,19 +139,6 @@ impl Application {
         Ok((application, positions))
     }
 
-    /// The inverse of [`Self::extract`].
-    pub(super) fn insert_into(&self, plan: &mut Value) {
-        let Value::Object(own) = json!(self) else {
-            return;
-        };
-        for (key, value) in own {
-            match (&mut plan[&key], value) {
-                (Value::Array(schedule), Value::Array(entries)) => schedule.extend(entries),
-                (field, value) => *field = value,
-            }
-        }
-    }
-
     /// Makes the paths absolute, starting from the directory of the plan file, and checks that they
     /// exist.
     pub(super) fn resolve_paths(&mut self, plan_file: &Path) -> Result<(), PlanError> {
@@ -238,7 +225,7 @@ schedule:
         );
         assert!(plan.has_real_containers());
         assert_eq!(plan.workload.kv.clients, 0);
-        assert_eq!(Plan::parse(&plan.to_yaml()).unwrap(), plan);
+        assert_eq!(Plan::parse(&plan.to_yaml().unwrap()).unwrap(), plan);
     }
 
     #[test]

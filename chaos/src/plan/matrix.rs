@@ -234,7 +234,11 @@ mod tests {
                 "{name}"
             );
             let plan = plan("matrix", vec![cell]);
-            assert_eq!(Plan::parse(&plan.to_yaml()).unwrap(), plan, "{name}");
+            assert_eq!(
+                Plan::parse(&plan.to_yaml().unwrap()).unwrap(),
+                plan,
+                "{name}"
+            );
             assert!(names.insert(name));
         }
         assert!(names.contains("leader/port-block-api-in") && names.contains("all/stderr-hang"));

@@ -37,6 +37,7 @@ pub mod schedule;
 pub mod soak;
 mod tenants;
 mod validate;
+mod yaml;
 
 use std::path::Path;
 
@@ -642,15 +643,6 @@ impl Plan {
         self.budget
             .impaired
             .unwrap_or_else(|| self.fault_tolerance())
-    }
-
-    /// Serializes the plan as YAML that [`Plan::parse`] accepts.
-    pub fn to_yaml(&self) -> String {
-        // Convert through a JSON value, because the YAML serializer writes enums as tags, which is
-        // not how plans are written by hand.
-        let mut tree = serde_json::to_value(self).unwrap_or_default();
-        self.application.insert_into(&mut tree);
-        kontiki_base::yaml::to_string(&tree).unwrap_or_default()
     }
 
     /// Returns the JSON schema of plan files.

@@ -152,7 +152,11 @@ fn builtin_plans_are_valid_and_round_trip() {
     for name in builtin::names() {
         let plan = builtin::plan(name).unwrap();
         plan.validate().unwrap_or_else(|e| panic!("{name}: {e}"));
-        assert_eq!(Plan::parse(&plan.to_yaml()).unwrap(), plan, "{name}");
+        assert_eq!(
+            Plan::parse(&plan.to_yaml().unwrap()).unwrap(),
+            plan,
+            "{name}"
+        );
         assert_eq!(plan.name, name);
     }
     let bench = builtin::bench(Fault::Crash {}, 30);
@@ -201,4 +205,14 @@ fn schema_lists_every_fault_and_rejects_unknown_fields() {
         );
     }
     assert!(schema.contains("additionalProperties\":false"));
+}
+
+#[test]
+fn printed_plan_reads_like_a_written_one() {
+    let yaml = builtin::plan("leader-kill").unwrap().to_yaml().unwrap();
+    assert!(yaml.starts_with("name: leader-kill\n"), "{yaml}");
+    assert!(yaml.contains(" fault: crash\n"), "{yaml}");
+    for empty in ["null", "\"\"", "[]", "{}"] {
+        assert!(!yaml.contains(empty), "{yaml}");
+    }
 }

@@ -308,7 +308,7 @@ pub async fn execute(
         &outcome.converged,
     );
     if let Some(out) = &options.out {
-        write_file(out, "plan.yaml", plan.to_yaml().as_bytes())?;
+        write_file(out, "plan.yaml", plan.to_yaml()?.as_bytes())?;
         write_file(
             out,
             "measurements.json",
