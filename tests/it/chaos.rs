@@ -8,9 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use kontiki_skip::have_root;
+use kontiki_tests::Cluster;
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::{Output, have, run};
-use serde_json::json;
+use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -228,4 +229,20 @@ fn operator_in_a_pod_is_killed_after_its_write() {
         &output,
         &["duplicate: Secret default/output*", "down@1: ", "exit 1"],
     );
+}
+
+/// Runs `kontiki chaos real --target` on the cluster of another test.
+pub(crate) fn assert_target_run_injects_and_cleans_up(cluster: &Cluster) {
+    let kubeconfig = cluster.file("kubeconfig");
+    let line = "chaos real --allow delete-pods --every 2s --duration 4s -o json --target";
+    let args: Vec<_> = line.split(' ').chain(kubeconfig.to_str()).collect();
+    let output = cluster.kontiki_as_admin(&args);
+    assert_prints(&output, &["1 node; allowed faults: pod-delete;"]);
+    let result: Value = serde_json::from_str(&output.stdout).expect(&output.stderr);
+    // On a slow machine, the run has too few operations for the verdict `pass`.
+    assert_eq!(result["violations"], json!([]), "{result}");
+    assert_eq!(result["passed"][0], "linearizable", "{result}");
+    assert_eq!(result["impact"][0]["label"], "pod-delete", "{result}");
+    let namespaces = cluster.kubectl(&["get", "namespaces"]).expect_ok();
+    assert!(!namespaces.contains("kontiki-chaos-"), "{namespaces}");
 }

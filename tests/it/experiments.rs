@@ -557,4 +557,6 @@ fn drain_respects_disruption_budgets_and_spares_pods_without_a_controller() {
     });
     let cordons = kubectl(&cluster, "get nodes -o jsonpath={..unschedulable}");
     assert_eq!(cordons.expect_ok(), "");
+
+    crate::chaos::assert_target_run_injects_and_cleans_up(&cluster);
 }

@@ -1,5 +1,5 @@
-//! `Display` implementations for operations and responses, used in counterexamples, reports and
-//! traces.
+//! `Display` implementations for operations, responses and fault outcomes, used in
+//! counterexamples, reports and traces.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -7,9 +7,20 @@ use super::ops::{
     Change, Compare, CompareOp, CompareTarget, KvOp, KvOpResult, LeaseOp, ObservedKv, OpRequest,
     OpResponse, RangeQuery,
 };
+use super::record::FaultOutcome;
 
 /// Values are truncated to this many characters.
 const MAX_VALUE_CHARS: usize = 48;
+
+impl Display for FaultOutcome {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Installed { proof } => f.write_str(proof),
+            Self::Skipped { reason } => write!(f, "skipped: {reason}"),
+            Self::Indeterminate { reason } => write!(f, "UNPROVEN: {reason}"),
+        }
+    }
+}
 
 /// Displays a value without its padding. Simulated clients pad short values with underscores to
 /// make them large.

@@ -14,15 +14,15 @@ pub struct RealArgs {
     #[arg(long, value_name = "NAME|FILE")]
     pub plan: Option<String>,
 
-    /// How long to inject faults, such as 60s or 10m [default: from the plan]
+    /// How long to inject faults, such as 60s or 10m [default: from the plan; 60s with --target]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub duration: Option<HumanDuration>,
 
-    /// Interval between repeating faults [default: from the plan]
+    /// Interval between repeating faults [default: from the plan; 15s with --target]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub every: Option<HumanDuration>,
 
-    /// Number of store clients [default: from the plan]
+    /// Number of store clients [default: from the plan; 8 with --target]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=512))]
     pub clients: Option<u16>,
 
@@ -79,6 +79,13 @@ impl RealArgs {
         self.plan.as_deref().unwrap_or("leader-kill")
     }
 
+    /// Returns the value of `--allow` with the catalogue's names, unless it is empty.
+    pub(super) fn allowed_faults(&self) -> Option<String> {
+        let values = self.allow.iter().filter_map(Allow::to_possible_value);
+        let names: Vec<_> = values.map(|value| value.get_name().to_owned()).collect();
+        (!names.is_empty()).then(|| names.join(","))
+    }
+
     /// Returns the shell command that reproduces the run with this seed. It omits `--out` and
     /// `--keep`, which do not affect the run.
     ///
@@ -93,16 +100,10 @@ impl RealArgs {
                 path(plan.as_ref())
             }
         };
-        let allowed: Vec<String> = self
-            .allow
-            .iter()
-            .filter_map(Allow::to_possible_value)
-            .map(|value| value.get_name().to_owned())
-            .collect();
         let options = [
             ("--plan", self.plan.as_ref().map(plan).transpose()?),
             ("--target", self.target.as_deref().map(path).transpose()?),
-            ("--allow", (!allowed.is_empty()).then(|| allowed.join(","))),
+            ("--allow", self.allowed_faults()),
             ("--seed", Some(seed.to_string())),
             (
                 "--duration",

@@ -457,18 +457,13 @@ impl Injector {
             .chain(nodes.iter().map(String::as_str))
             .collect::<Vec<_>>()
             .join(", ");
-        let summary = match &outcome {
-            FaultOutcome::Installed { proof } => proof.clone(),
-            FaultOutcome::Skipped { reason } => format!("skipped: {reason}"),
-            FaultOutcome::Indeterminate { reason } => format!("UNPROVEN: {reason}"),
-        };
         let target_label = if target_names.is_empty() {
             "cluster"
         } else {
             &target_names
         };
         super::progress::print_line(&format!(
-            "{:>7.1} s  {:<16} {target_label}: {summary}",
+            "{:>7.1} s  {:<16} {target_label}: {outcome}",
             at as f64 / 1e9,
             entry.label()
         ));

@@ -15,6 +15,7 @@ use crate::history::{FaultOutcome, FaultRecord, HealRecord, Record};
 use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
 use crate::plan::{Plan, PlanRng};
+use crate::plural::counted;
 use crate::real::args::Allow;
 use crate::real::progress;
 use crate::real::system::watchdog::Watchdog;
@@ -53,32 +54,36 @@ pub(super) fn local_agents() -> Vec<(String, i32)> {
     .collect()
 }
 
+fn show_status(remaining: Duration, faults: u32) {
+    let faults = counted(faults, "fault");
+    progress::set_status(format!("{} s left, {faults}", remaining.as_secs()));
+}
+
 impl ExternalInjector<'_> {
     /// Injects the allowed faults in turn until the plan's duration has elapsed.
     pub(super) async fn inject(&self, plan: &Plan, allowed: &[Allow], interval: Duration) {
         let env = self.run.env.as_ref();
         let mut rng = PlanRng::new(plan.seed, "target");
         let mut id = 0;
-        while Duration::from_nanos(self.run.now()) < plan.duration.0 {
-            let remaining = plan
-                .duration
-                .0
-                .saturating_sub(Duration::from_nanos(self.run.now()));
-            progress::set_status(format!("{} s left, {id} faults", remaining.as_secs()));
-            env.sleep(interval.min(remaining)).await;
-            let Some(fault) = allowed
-                .get(id as usize % allowed.len().max(1))
-                .filter(|_| remaining > interval)
-            else {
-                continue;
-            };
+        let start = env.now_mono();
+        let mut remaining = plan.duration.0;
+        for fault in allowed.iter().cycle() {
+            if remaining <= interval {
+                break;
+            }
+            show_status(remaining, id);
+            env.sleep(interval).await;
             id += 1;
             self.run_fault(id, *fault, &mut rng).await;
+            remaining = plan.duration.0.saturating_sub(env.now_mono().since(start));
         }
+        show_status(remaining, id);
+        env.sleep(remaining).await;
     }
 
     async fn run_fault(&self, id: u32, fault: Allow, rng: &mut PlanRng) {
         let at = self.run.now();
+        // The history keeps the released names.
         let (kind, outcome) = match fault {
             Allow::PodDelete => ("delete-pods", self.delete_pods().await),
             Allow::NodeDrain => ("drain", self.drain(id, rng).await),
@@ -91,12 +96,12 @@ impl ExternalInjector<'_> {
             },
         };
         let name = crate::catalogue::canonical_name(kind);
-        progress::print_line(&format!("{:>7.1} s  {name}: {outcome:?}", at as f64 / 1e9));
+        progress::print_line(&format!("{:>7.1} s  {name:<16} {outcome}", at as f64 / 1e9));
         self.run.recorder.record(Record::Fault(FaultRecord {
             id,
             at,
             kind: kind.into(),
-            detail: kind.into(),
+            detail: name.into(),
             outcome,
             ..FaultRecord::default()
         }));
@@ -119,7 +124,8 @@ impl ExternalInjector<'_> {
             let ready = pods.ready_pods().await.unwrap_or_default();
             if before.iter().filter(|name| !ready.contains(name)).count() >= deleted {
                 return Ok(format!(
-                    "{deleted} pods were deleted and are no longer Ready"
+                    "{} deleted and no longer Ready",
+                    counted(deleted, "pod")
                 ));
             }
             self.run.env.sleep(Duration::from_millis(100)).await;
@@ -170,8 +176,8 @@ impl ExternalInjector<'_> {
         self.watchdog.disarm(lease);
         if cordoned? {
             Ok(format!(
-                "cordoned node {node} and evicted {evicted} of the harness's {} pods on it",
-                own_pods.len()
+                "cordoned node {node} and evicted {evicted} of the harness's {} on it",
+                counted(own_pods.len(), "pod")
             ))
         } else {
             bail!("node {node} was not cordoned")

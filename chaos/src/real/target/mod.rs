@@ -32,6 +32,7 @@ use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
 use crate::measure::impact;
 use crate::plan::{HumanDuration, KvLoad, Plan};
+use crate::plural::counted;
 use crate::verdict::{CommandResult, Findings};
 
 /// The prefix of the run's Kubernetes namespace.
@@ -47,7 +48,9 @@ const REPLICAS: u32 = 6;
 const NAMESPACE_LEASE_TTL: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// The interval between faults unless `--every` is given.
-const DEFAULT_FAULT_INTERVAL: Duration = Duration::from_secs(15);
+const DEFAULT_FAULT_INTERVAL: HumanDuration = HumanDuration::secs(15);
+
+const DEFAULT_DURATION: HumanDuration = HumanDuration::secs(60);
 
 /// Runs against the cluster in a kubeconfig.
 ///
@@ -113,6 +116,13 @@ fn validate_fault_flags(args: &RealArgs) -> Result<()> {
         args.every.is_none() || !args.allow.is_empty(),
         "--every has no effect with --target unless --allow names faults"
     );
+    let interval = args.every.unwrap_or(DEFAULT_FAULT_INTERVAL);
+    let duration = args.duration.unwrap_or(DEFAULT_DURATION);
+    ensure!(
+        args.allow.is_empty() || interval.0 < duration.0,
+        "a run of {duration} ends before its first fault, which comes after {interval}; raise \
+         --duration or lower --every"
+    );
     Ok(())
 }
 
@@ -138,10 +148,10 @@ async fn run_workload(
         .await
         .context("cannot list the cluster's nodes")?;
     progress::print_line(&format!(
-        "{} API endpoints, {} nodes; allowed faults: {:?}; namespace {namespace}",
-        cluster.servers.len(),
-        nodes.len(),
-        args.allow
+        "{}, {}; allowed faults: {}; namespace {namespace}",
+        counted(cluster.servers.len(), "API endpoint"),
+        counted(nodes.len(), "node"),
+        args.allowed_faults().as_deref().unwrap_or("none")
     ));
     cluster.create_namespace(namespace).await?;
     let plan = build_plan(args)?;
@@ -203,7 +213,7 @@ async fn run_workload(
         .inject(
             &plan,
             &args.allow,
-            args.every.map_or(DEFAULT_FAULT_INTERVAL, |e| e.0),
+            args.every.unwrap_or(DEFAULT_FAULT_INTERVAL).0,
         )
         .await;
     let converged = pods
@@ -238,7 +248,7 @@ fn build_plan(args: &RealArgs) -> Result<Plan> {
     let mut plan = Plan::find("calm")?;
     plan.name = "target".into();
     plan.seed = args.seed.unwrap_or(1);
-    plan.duration = args.duration.unwrap_or(HumanDuration::secs(60));
+    plan.duration = args.duration.unwrap_or(DEFAULT_DURATION);
     plan.workload.kv = KvLoad {
         clients: args.clients.unwrap_or(8),
         keys: 4,
@@ -289,5 +299,17 @@ mod tests {
         for flags in ["", "--plan calm", "--allow drain --every 5s"] {
             check(flags).unwrap();
         }
+    }
+
+    #[test]
+    fn run_must_outlast_the_wait_for_its_first_fault() {
+        let check = |flags: &str| {
+            validate_fault_flags(&parse(&format!("real --target kubeconfig {flags}")))
+        };
+        for flags in ["--duration 15s", "--every 2m"] {
+            let error = check(&format!("--allow pod-delete {flags}")).unwrap_err();
+            assert!(error.to_string().contains("first fault"), "{error}");
+        }
+        check("--duration 1s").unwrap();
     }
 }
