@@ -11,7 +11,9 @@ use crate::check::{self, CHECKS, Evaluator, Outcome, Violation};
 use crate::history::{Conclusion, FaultOutcome, History, OpResponse, ProbeResult};
 use crate::measure::impact::{FaultImpact, Percentiles};
 use crate::measure::{impact, recovery, service};
+use crate::plan::application::label_of;
 use crate::plan::{Mode, Plan};
+use crate::plural::counted;
 
 /// The overall result of a run, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -162,7 +164,10 @@ impl Findings {
 
     /// Adds the results of the user's probes, and the faults on the application that had no effect.
     pub fn add_experiment(&mut self, plan: &Plan, run: &Run) {
-        let spec = plan.experiment();
+        let mut spec = plan.experiment();
+        for entry in &mut spec.schedule {
+            entry.id = label_of(entry);
+        }
         self.vacuous.extend(
             run.gaps(&spec)
                 .into_iter()
@@ -208,9 +213,9 @@ impl Findings {
                         .map(ToString::to_string)
                         .unwrap_or_default();
                     self.allowed_failures.push(format!(
-                        "{}: {} violations, first: {first}",
+                        "{}: {}, first: {first}",
                         outcome.check,
-                        violations.len()
+                        counted(violations.len(), "violation")
                     ));
                 }
                 check::Verdict::Fail(violations) => self.violations.extend(violations),
@@ -262,7 +267,7 @@ impl Findings {
             let mut own = history
                 .faults
                 .iter()
-                .filter(|fault| fault.detail == entry.label());
+                .filter(|fault| fault.kind == entry.fault.name() && fault.detail == entry.label());
             if !own.any(|fault| matches!(fault.outcome, FaultOutcome::Installed { .. })) {
                 self.vacuous
                     .push(format!("{} never took effect", entry.label()));

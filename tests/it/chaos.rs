@@ -151,6 +151,7 @@ fn probe_decides_the_verdict_of_a_plan_with_real_containers() {
     }
     let dir = dir_with(&[("plan.yaml", PLAN), ("web.yaml", WEB)]);
     let output = shell(dir.path(), "kontiki chaos real --plan plan.yaml --out out");
+    assert_prints(&output, &["1 server and 1 real node,", " s  pause "]);
     let violation = "probe serves FAILED: it failed during a fault: web: no response within 2s";
     assert_prints(&output, &[violation, "probe listed passed", "exit 1"]);
     assert_prints(

@@ -9,6 +9,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::snapshot::{DELETION_FIELD, Fields, Identity, Snapshot};
+use crate::plural::counted;
 
 /// Values are truncated to this length in messages.
 const MAX_VALUE_CHARS: usize = 80;
@@ -218,7 +219,7 @@ fn count_symptom(identity: &Identity, expected: usize, actual: &[Fields]) -> Sym
         _ if count == 0 => (SymptomKind::Missing, "does not exist".to_owned()),
         _ if count < expected => (
             SymptomKind::Missing,
-            format!("exists {count} times instead of {expected}"),
+            format!("exists {} instead of {expected}", counted(count, "time")),
         ),
         Some(fields) => {
             let finalizers = fields
@@ -236,7 +237,7 @@ fn count_symptom(identity: &Identity, expected: usize, actual: &[Fields]) -> Sym
         ),
         None => (
             SymptomKind::Duplicate,
-            format!("exists {count} times instead of {expected}"),
+            format!("exists {} instead of {expected}", counted(count, "time")),
         ),
     };
     Symptom {

@@ -11,6 +11,7 @@ use super::fault::{self, FaultKey, FaultKind, Schedule, is_work};
 use super::reference::{Reference, SymptomKind};
 use super::report::{Case, Finding, Report, last_lines};
 use super::trial::{Outcome, Test};
+use crate::plural::counted;
 use crate::real::progress;
 
 /// The second run without faults starts later, so that a value which depends on the time differs.
@@ -136,7 +137,8 @@ pub(super) async fn run(test: &Test<'_>) -> Result<Report> {
         .filter(|call| is_work(call))
         .count();
     progress::print_line(&format!(
-        "the operator made {calls} calls; runs with faults: {}",
+        "the operator made {}; runs with faults: {}",
+        counted(calls, "call"),
         schedules.len()
     ));
     Ok(Report {

@@ -76,6 +76,14 @@ impl From<FieldError> for PlanError {
     }
 }
 
+/// Returns an entry's name in reports: its ID, or else the name of its fault in the catalogue.
+pub(crate) fn label_of(entry: &spec::Entry) -> String {
+    match entry.id.as_str() {
+        "" => crate::catalogue::canonical_name(entry.fault.name()).to_owned(),
+        id => id.to_owned(),
+    }
+}
+
 fn is_application_entry(entry: &Value) -> bool {
     let mut names = entry["fault"].as_object().into_iter().flat_map(Map::keys);
     names.any(|name| fault::find(name).is_some() && Fault::from_name(name).is_none())

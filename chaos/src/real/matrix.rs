@@ -18,6 +18,7 @@ use crate::check::Violation;
 use crate::history::{FaultOutcome, FaultRecord};
 use crate::measure::service::{self, ServiceImpact, format_seconds};
 use crate::plan::{Entry, matrix};
+use crate::plural::counted;
 use crate::verdict::{CommandResult, Verdict};
 
 /// The file in the output directory that has one line for each finished cell.
@@ -80,8 +81,8 @@ pub async fn run(args: &MatrixArgs, config: &HarnessConfig) -> Result<CommandRes
         .count();
     let times = results.iter().filter_map(|r| r.impact.without_service_s);
     println!(
-        "{} cells, {failed} failed; longest time without service: {}; reports: {}",
-        results.len(),
+        "{}, {failed} failed; longest time without service: {}; reports: {}",
+        counted(results.len(), "cell"),
         format_seconds(times.reduce(f64::max)),
         args.out.display()
     );

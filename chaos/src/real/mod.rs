@@ -51,7 +51,7 @@ use kontiki_proto::env::{SystemEnv, terminated};
 use crate::history::History;
 use crate::measure::impact;
 use crate::measure::impact::FaultImpact;
-use crate::plan::fault::Fault;
+use crate::plan::fault::{Fault, name_in_plans};
 use crate::plan::{HumanDuration, Plan};
 use crate::verdict::{CommandResult, Findings};
 use crate::{HarnessConfig, check};
@@ -239,7 +239,8 @@ pub async fn execute(
         .find(|e| !e.is_observable_in_real_mode());
     if let Some(event) = unobservable {
         anyhow::bail!(
-            "the plan waits for the event {event:?}, which can only be observed in simulation"
+            "the plan waits for the event {}, which can only be observed in simulation",
+            name_in_plans(event)
         );
     }
     if plan.has_real_containers() {

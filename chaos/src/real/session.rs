@@ -41,6 +41,7 @@ use crate::load::observer::Observer;
 use crate::load::{etcd, informer, lease, watch};
 use crate::plan::fault::Fault;
 use crate::plan::{Event, Plan, Workload};
+use crate::plural::counted;
 use crate::verdict::Convergence;
 
 /// Maximum time for a new cluster to start serving.
@@ -95,20 +96,20 @@ pub(crate) async fn run(
         replay,
     }: RunOptions,
 ) -> Result<SessionOutcome> {
-    let servers = plan.topology.servers;
-    let nodes = plan.topology.nodes;
     let network = if prepared.2.is_some() {
         "each in a network namespace"
     } else {
         "on loopback"
     };
     let kind = if plan.has_real_containers() {
-        "real"
+        "real node"
     } else {
-        "simulated"
+        "simulated node"
     };
+    let servers = counted(plan.topology.servers, "server");
+    let nodes = counted(plan.topology.nodes, kind);
     progress::print_line(&format!(
-        "run {}: starting {servers} servers and {nodes} {kind} nodes, {network}",
+        "run {}: starting {servers} and {nodes}, {network}",
         prepared.0.id
     ));
     let out_dir = out.unwrap_or_else(|| prepared.0.dir.join("run"));
@@ -332,8 +333,11 @@ fn describe_load(plan: &Plan) -> String {
         return format!("faults for {}", plan.duration);
     }
     format!(
-        "{} clients, {watches} watchers, {leases} leases; faults for {}",
-        kv.clients, plan.duration
+        "{}, {}, {}; faults for {}",
+        counted(kv.clients, "client"),
+        counted(watches, "watcher"),
+        counted(leases, "lease"),
+        plan.duration
     )
 }
 
@@ -428,8 +432,8 @@ async fn create_workloads(
         .await
         .context("the Deployment did not become available before any fault was injected")?;
     progress::print_line(&format!(
-        "Deployment with {} replicas available after {:.1} s",
-        deployment.replicas,
+        "Deployment with {} available after {:.1} s",
+        counted(deployment.replicas, "replica"),
         elapsed.as_secs_f64()
     ));
     if plan.workload.failover {
@@ -528,9 +532,9 @@ async fn report_progress(
         );
         let remaining = until.saturating_sub(Duration::from_nanos(run.now()));
         progress::set_status(format!(
-            "{} s left, {leader_text}, {} faults",
+            "{} s left, {leader_text}, {}",
             remaining.as_secs(),
-            injector.injections().len()
+            counted(injector.injections().len(), "fault")
         ));
     }
 }

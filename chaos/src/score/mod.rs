@@ -20,6 +20,7 @@ use serde::Serialize;
 
 use crate::mutants::{CATALOGUE, Mutant, Needs, find};
 use crate::plan::HumanDuration;
+use crate::plural::counted;
 use crate::real::args::parse_duration;
 use crate::sim::cli::{plan_replay_command, replay_command};
 use crate::sim::schedule::scenario::Scenario;
@@ -355,8 +356,10 @@ pub fn print_result(result: &MutantResult) {
         ""
     };
     println!(
-        "{}  {status}{unexpected}; {} runs, {:.1} CPU s",
-        result.id, result.seeds, result.cpu_s
+        "{}  {status}{unexpected}; {}, {:.1} CPU s",
+        result.id,
+        counted(result.seeds, "run"),
+        result.cpu_s
     );
 }
 

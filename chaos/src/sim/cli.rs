@@ -26,6 +26,7 @@ use crate::measure::impact::FaultImpact;
 use crate::measure::recovery::Recovery;
 use crate::measure::{impact, recovery};
 use crate::plan::{HumanDuration, Plan};
+use crate::plural::counted;
 use crate::report::files;
 use crate::verdict::{CommandResult, Verdict};
 
@@ -225,8 +226,8 @@ impl Totals {
         }
         print!("{}", recovery::markdown_table(&self.recoveries));
         println!(
-            "determinism        {} seeds run twice",
-            self.determinism_checks
+            "determinism        {} run twice",
+            counted(self.determinism_checks, "seed")
         );
         let speedup = |d: Duration| {
             if d.is_zero() {
@@ -245,17 +246,21 @@ impl Totals {
         );
         if self.vacuous > 0 {
             println!(
-                "VACUOUS            no fault took effect in {} runs; they do not count as passed",
-                self.vacuous
+                "VACUOUS            no fault took effect in {}; such runs do not count as passed",
+                counted(self.vacuous, "run")
             );
         }
         if self.baselines > 0 {
             println!(
-                "baseline           no faults were requested in {} runs",
-                self.baselines
+                "baseline           no faults were requested in {}",
+                counted(self.baselines, "run")
             );
         }
-        println!("verdict: {} of {} runs passed", self.passed(), self.runs);
+        println!(
+            "verdict: {} of {} passed",
+            self.passed(),
+            counted(self.runs, "run")
+        );
     }
 
     fn to_json(&self) -> Value {

@@ -28,6 +28,7 @@ use super::user_command::UserEnv;
 use crate::load::kv::RunContext;
 use crate::plan::Plan;
 use crate::plan::fault::Fault;
+use crate::plural::counted;
 use crate::{HarnessConfig, manifests};
 
 /// How long the nodes may take to become ready, and then the workloads.
@@ -79,8 +80,8 @@ impl Application {
             .context("the nodes did not become ready")??;
         let objects = manifests::read(&plan.application.manifests)?;
         progress::print_line(&format!(
-            "applying {} objects, and waiting for their workloads",
-            objects.len()
+            "applying {}, and waiting for the workloads",
+            counted(objects.len(), "object")
         ));
         manifests::apply(&client, &objects).await?;
         manifests::wait_until_ready(&client, &objects, READY_TIMEOUT, IMAGE_HINT).await?;

@@ -18,6 +18,7 @@ use crate::history::{
 };
 use crate::load::kv::RunContext;
 use crate::plan::Plan;
+use crate::plan::application::label_of;
 use crate::real::progress;
 use crate::real::user_command::UserEnv;
 
@@ -45,7 +46,7 @@ impl ExperimentRecorder {
             run,
             user_env,
             command_dir: plan.application.dir.clone(),
-            labels: entries.map(|entry| entry.label().to_owned()).collect(),
+            labels: entries.map(label_of).collect(),
             start: OnceLock::new(),
             recorded_injections: Mutex::default(),
             results: Mutex::default(),

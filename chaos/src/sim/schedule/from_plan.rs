@@ -333,7 +333,10 @@ impl Schedule {
                 other => {
                     return Err(converter.field_error(
                         "when.event",
-                        format!("the simulation does not support the event {other:?} yet"),
+                        format!(
+                            "the simulation does not support the event {} yet",
+                            crate::plan::fault::name_in_plans(other)
+                        ),
                     ));
                 }
             };
