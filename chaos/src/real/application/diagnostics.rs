@@ -1,6 +1,7 @@
 //! Saves what explains a failure of the application before its cluster is removed: the events, the
 //! states of the pods, and the end of each container's log.
 
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,6 +17,25 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const LOG_LIMITS: &str = "tailLines=1000&limitBytes=1000000";
 const CONCURRENT_LOGS: usize = 8;
 
+/// Removes the files that [`save`] has written into `dir`. Its `pods.json` tells which they are.
+pub(super) fn remove(dir: &Path) -> io::Result<()> {
+    let text = match std::fs::read(dir.join("pods.json")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        text => text?,
+    };
+    // If the harness was killed while it wrote this file, it wrote no logs.
+    let pods: Value = serde_json::from_slice(&text).unwrap_or_default();
+    let logs = all_logs(&pods).into_iter().map(|(file, _)| file);
+    let logs = logs.filter(|file| !file.contains('/'));
+    for file in logs.chain(["events.json", "pods.json"].map(String::from)) {
+        match std::fs::remove_file(dir.join(file)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 /// Writes `pods.json`, `events.json` and the logs into `dir`.
 pub(super) async fn save(client: &Client, dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir)?;
@@ -23,12 +43,6 @@ pub(super) async fn save(client: &Client, dir: &Path) -> Result<()> {
     let events = client.get_path("/api/v1/events").await?;
     std::fs::write(dir.join("pods.json"), format!("{pods:#}\n"))?;
     std::fs::write(dir.join("events.json"), format!("{events:#}\n"))?;
-    let logs: Vec<_> = pods["items"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .flat_map(logs_of)
-        .collect();
     let read = |(file, path): (String, String)| async move {
         let request = Request::new(Method::GET, path, Value::Null);
         // The reason why a log cannot be read takes its place.
@@ -38,12 +52,17 @@ pub(super) async fn save(client: &Client, dir: &Path) -> Result<()> {
         };
         std::fs::write(dir.join(&file), text).with_context(|| format!("cannot write {file}"))
     };
-    let results: Vec<_> = stream::iter(logs)
+    let results: Vec<_> = stream::iter(all_logs(&pods))
         .map(read)
         .buffered(CONCURRENT_LOGS)
         .collect()
         .await;
     results.into_iter().collect()
+}
+
+fn all_logs(pod_list: &Value) -> Vec<(String, String)> {
+    let pods = pod_list["items"].as_array().into_iter().flatten();
+    pods.flat_map(logs_of).collect()
 }
 
 /// Returns the file name and the API path of each log of a pod.
@@ -64,4 +83,28 @@ fn logs_of(pod: &Value) -> Vec<(String, String)> {
         }
     }
     logs
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_files_of_the_earlier_run_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        remove(dir.path()).unwrap();
+        let pods = json!({"items": [{
+            "metadata": {"namespace": "a", "name": "b"},
+            "status": {"containerStatuses": [{"name": "c", "restartCount": 1}]},
+        }]});
+        let files = ["pods.json", "events.json", "a_b_c.log", "my_own_notes.log"];
+        let files = files.map(|name| dir.path().join(name));
+        for file in &files {
+            std::fs::write(file, pods.to_string()).unwrap();
+        }
+        remove(dir.path()).unwrap();
+        assert_eq!(files.map(|file| file.exists()), [false, false, false, true]);
+    }
 }

@@ -177,3 +177,10 @@ pub(super) async fn save_diagnostics(cluster: &LocalCluster, out_dir: &Path) {
         progress::print_line(&format!("cannot save the logs of the pods: {error:#}"));
     }
 }
+
+/// Removes what [`save_diagnostics`] has written in an earlier run.
+pub(super) fn remove_diagnostics(out_dir: &Path) -> Result<()> {
+    let dir = out_dir.join("pods");
+    diagnostics::remove(&dir)
+        .with_context(|| format!("cannot remove an earlier run's logs from {}", dir.display()))
+}

@@ -61,6 +61,9 @@ pub(crate) async fn run(args: &RealArgs, kubeconfig: &Path) -> Result<CommandRes
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let cluster = ExternalCluster::from_kubeconfig(kubeconfig, env.clone()).await?;
     super::collect_garbage(true).await?;
+    if let Some(out) = &args.out {
+        super::application::remove_diagnostics(out)?;
+    }
     let scope = RunScope::new(env.random_u64()).context("cannot create the run's directory")?;
     let watchdog = Watchdog::start(&scope).context("cannot start the watchdog process")?;
     let namespace = format!("{NAMESPACE_PREFIX}{}", scope.id);
