@@ -96,30 +96,51 @@ impl Connector {
             .tls_config_with_verifier(config, verifier)?)
     }
 
-    /// Returns the URL of each server, and a channel that connects on first use. The channels keep
-    /// the current certificates, and renew the token.
+    /// Returns the URL of each server, and a channel that connects on first use. The channels renew
+    /// their certificates and token.
     pub async fn channels(
         self: Arc<Self>,
-        configure: impl Fn(Endpoint) -> Endpoint,
+        configure: fn(Endpoint) -> Endpoint,
     ) -> Result<Vec<(String, Channel)>> {
-        let credentials = self.credentials().await?;
-        let open = |url: &String| {
-            let channel = configure(self.endpoint(url, &credentials)?)
-                .connect_with_connector_lazy(self.dial.connector(CONNECT_TIMEOUT));
-            let channel = Arc::clone(&self).authenticate(transport::boxed(channel));
-            Ok((url.clone(), channel))
-        };
-        self.servers.iter().map(open).collect()
+        let initial = self.credentials().await?;
+        let mut channels = Vec::new();
+        for url in &self.servers {
+            let connector = Arc::clone(&self);
+            let server = url.clone();
+            let open = move |credentials: &Credentials| -> Result<Channel> {
+                let channel = configure(connector.endpoint(&server, credentials)?)
+                    .connect_with_connector_lazy(connector.dial.connector(CONNECT_TIMEOUT));
+                Ok(transport::boxed(channel))
+            };
+            let channel = Arc::clone(&self).authenticate(Arc::clone(&initial), open)?;
+            channels.push((url.clone(), channel));
+        }
+        Ok(channels)
     }
 
-    /// Adds a valid token, if the user has one, to each request.
-    fn authenticate(self: Arc<Self>, channel: Channel) -> Channel {
+    /// Returns a channel that sends each request with valid credentials. Certificates belong to a
+    /// connection, so it calls `open` again when they change.
+    fn authenticate(
+        self: Arc<Self>,
+        initial: Arc<Credentials>,
+        open: impl Fn(&Credentials) -> Result<Channel> + Send + Sync + 'static,
+    ) -> Result<Channel> {
+        let current = parking_lot::Mutex::new((open(&initial)?, initial));
+        let channel_for = Arc::new(move |credentials: Arc<Credentials>| -> Result<Channel> {
+            let (channel, used) = &mut *current.lock();
+            if used.identity != credentials.identity || used.ca != credentials.ca {
+                *channel = open(&credentials)?;
+                *used = credentials;
+            }
+            Ok(channel.clone())
+        });
         let send = move |mut request: http::Request<Body>| {
             let connector = Arc::clone(&self);
-            let channel = channel.clone();
+            let channel_for = Arc::clone(&channel_for);
             async move {
                 let credentials = connector.credentials().await.map_err(ChannelError::new)?;
                 request.headers_mut().extend(headers(&credentials));
+                let channel = channel_for(Arc::clone(&credentials)).map_err(ChannelError::new)?;
                 let response = channel.oneshot(request).await?;
                 if is_unauthenticated(&response) {
                     connector.expire(&credentials).await;
@@ -127,7 +148,7 @@ impl Connector {
                 Ok::<_, ChannelError>(response)
             }
         };
-        Channel::new(tower::service_fn(send))
+        Ok(Channel::new(tower::service_fn(send)))
     }
 }
 
@@ -196,6 +217,21 @@ mod tests {
 
     use super::*;
 
+    /// Opens a channel that responds with the request's headers, and with its own certificate.
+    fn open_echo(credentials: &Credentials) -> Result<Channel> {
+        let (certificate, _) = credentials.identity.clone().unwrap_or_default();
+        let certificate = http::HeaderValue::from_bytes(&certificate)?;
+        let echo = tower::service_fn(move |request: http::Request<Body>| {
+            let mut response = http::Response::new(Body::empty());
+            *response.headers_mut() = request.into_parts().0.headers;
+            response
+                .headers_mut()
+                .insert("certificate", certificate.clone());
+            std::future::ready(Ok::<_, ChannelError>(response))
+        });
+        Ok(Channel::new(echo))
+    }
+
     #[tokio::test]
     async fn plugin_runs_again_only_after_its_credential_expires() {
         let dir = tempfile::tempdir().unwrap();
@@ -205,20 +241,23 @@ mod tests {
         std::fs::write(&path, kubeconfig::render("a", &cluster, &user, "")).unwrap();
         let context = kubeconfig::load(&[path]).unwrap().context(None).unwrap();
         let connector = Arc::new(Connector::new(context).unwrap());
-        let echo = tower::service_fn(|request: http::Request<Body>| {
-            let mut response = http::Response::new(Body::empty());
-            *response.headers_mut() = request.into_parts().0.headers;
-            std::future::ready(Ok::<_, ChannelError>(response))
-        });
-        let channel = Arc::clone(&connector).authenticate(Channel::new(echo));
+        let channel = Arc::clone(&connector)
+            .authenticate(Arc::default(), open_echo)
+            .unwrap();
         for (token, year, expected) in [("a", 1970, "a"), ("b", 9000, "b"), ("c", 9000, "b")] {
             let expires = format!("{year}-01-01T00:00:00Z");
-            let credential = json!({"status": {"token": token, "expirationTimestamp": expires}});
+            let credential = json!({"status": {
+                "token": token,
+                "clientCertificateData": token,
+                "clientKeyData": "key",
+                "expirationTimestamp": expires,
+            }});
             std::fs::write(&output, credential.to_string()).unwrap();
             let request = http::Request::new(Body::empty());
             let response = channel.clone().oneshot(request).await.unwrap();
             let headers = response.headers();
             assert_eq!(headers["authorization"], format!("Bearer {expected}"));
+            assert_eq!(headers["certificate"], expected);
         }
         let rejected = connector.credentials().await.unwrap();
         connector.expire(&rejected).await;
