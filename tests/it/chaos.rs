@@ -25,6 +25,7 @@ while sleep 0.3; do
 done
 "#;
 
+/// `until` waits for the operator's last write, so the operator may be slower than `--settle`.
 const SCENARIO: &str = "
 steps:
 - run: kubectl create configmap input --from-literal=state=new
@@ -109,7 +110,7 @@ fn operator_that_repeats_a_create_is_caught_and_its_correction_passes() {
     }
     let dir = dir_with(&[("operator.sh", OPERATOR), ("scenario.yaml", SCENARIO)]);
     let dir = dir.path();
-    let test = "kontiki chaos operator --faults lost-response --settle 2s --timeout 15s --out out";
+    let test = "kontiki chaos operator --faults lost-response --settle 2s --timeout 30s --out out";
     let found = shell(dir, &format!("{test} -- sh operator.sh generateName"));
     let symptom = "duplicate: Secret default/output* exists 2 times instead of 1";
     assert_prints(

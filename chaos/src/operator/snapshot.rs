@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::LazyLock;
 
+use kontiki_experiment::{author, crd};
 use regex::{Captures, Regex};
 use serde_json::Value;
 
@@ -37,6 +38,8 @@ const INCIDENTAL_FIELDS: [&str; 6] = [
 const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
 const CERTIFICATE_CONFIG_MAPS: [&str; 2] =
     ["kube-root-ca.crt", "extension-apiserver-authentication"];
+const API_SERVER_SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
+const EXPERIMENT_ROLES: [&str; 2] = [crd::ROLE, author::GROUP];
 pub(super) const DELETION_FIELD: &str = "metadata.deletionTimestamp";
 
 /// Identifies an object across runs. All objects with the same `generateName` share one identity.
@@ -82,6 +85,14 @@ pub(super) fn is_compared(object: &Value) -> bool {
         | ("coordination.k8s.io" | "discovery.k8s.io" | "flowcontrol.apiserver.k8s.io", _)
         | ("networking.k8s.io", "IPAddress") => false,
         ("", "ConfigMap") => !CERTIFICATE_CONFIG_MAPS.contains(&str_at(metadata, "/name")),
+        (_, "ClusterTrustBundle") => object["spec"]["signerName"] != API_SERVER_SIGNER,
+        // The cluster can be ready before it has installed the Experiment API.
+        (_, "CustomResourceDefinition") => object["spec"]["group"] != crd::GROUP,
+        ("rbac.authorization.k8s.io", _)
+            if EXPERIMENT_ROLES.contains(&str_at(metadata, "/name")) =>
+        {
+            false
+        }
         ("", "Service") => metadata["labels"]["component"] != "apiserver",
         ("" | "apps" | "batch", "Pod" | "ReplicaSet" | "ControllerRevision" | "Job") => !owners
             .any(|owner| {
@@ -313,5 +324,23 @@ mod tests {
         };
         assert!(is_compared(&pod("example.com/v1")));
         assert!(!is_compared(&pod("apps/v1")));
+    }
+
+    #[test]
+    fn objects_that_the_cluster_installs_are_not_compared() {
+        let bundle = |signer: &str| {
+            json!({
+                "apiVersion": "certificates.k8s.io/v1",
+                "kind": "ClusterTrustBundle",
+                "spec": {"signerName": signer},
+            })
+        };
+        assert!(is_compared(&bundle("example.com/mesh")));
+        assert!(!is_compared(&bundle(
+            "kubernetes.io/kube-apiserver-serving"
+        )));
+        for (path, object) in kontiki_experiment::crd::objects() {
+            assert!(!is_compared(&object), "{path}");
+        }
     }
 }
