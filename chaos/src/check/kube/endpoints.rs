@@ -64,6 +64,9 @@ pub fn check(history: &History) -> Outcome {
     let is_disturbed = |node: &str, from: Nanos, until: Nanos| {
         // A slice cannot be corrected while the store cannot write or a running node cannot report,
         // so the limit applies only after such a fault has healed.
+        //
+        // A simulated node that loses power is no excuse. A real one is, because the harness learns
+        // of its containers' exits only from the restarted containerd, and cannot time them.
         let blocks_update = |f: &FaultRecord| {
             f.nodes.is_empty()
                 || (f.kind != "node-loss" && f.nodes.iter().any(|affected| affected == node))

@@ -87,11 +87,16 @@ fn may_miss_heartbeats(history: &History, node: &str, at: Nanos) -> bool {
             at >= fault.at + MIN_SILENCE_PERIOD
                 && history.heal_time(fault) >= fault.at + MIN_NODE_FAULT_DURATION
         }
-        ([], [outage]) if outage.kind == "power-all" => false,
+        // The next leader gives every node a full grace period.
+        ([], [fault]) if is_full_outage(history, fault) => false,
         // Nodes avoid servers that fail by connecting to the others.
         ([], _) => !is_minority(history, of_servers.into_iter()),
         _ => true,
     }
+}
+
+fn is_full_outage(history: &History, fault: &FaultRecord) -> bool {
+    fault.name() == "power-loss" && fault.members.len() >= history.header.members.len()
 }
 
 /// Returns how early an eviction at `at` may be, because tolerations are measured on the leader's
@@ -114,6 +119,8 @@ fn clock_error(history: &History, at: Nanos) -> Nanos {
 /// while its node is still away.
 fn check_full_disruption(history: &History, times: &RevisionTimes, tally: &mut Tally) {
     let nodes = final_objects(history, NODES_PREFIX).len();
+    // Only the simulator's partition always silences a node. A real one may drop just its traffic
+    // with other nodes, and the node then rightly reports pods that are not ready.
     let is_cut = |fault: &&FaultRecord| fault.kind == "node-cut";
     let cuts: Vec<_> = history.faults.iter().filter(is_cut).collect();
     let disruptions = cuts.chunk_by(|a, b| b.at.abs_diff(a.at) < SECOND / 2);
@@ -233,6 +240,10 @@ mod tests {
             assert!(!verdict(server_fault(kind, &[0])), "{kind}");
             assert!(verdict(server_fault(kind, &[0, 1])), "{kind}");
         }
+        for kind in ["power-all", "power-loss"] {
+            assert!(!verdict(server_fault(kind, &[0, 1, 2])), "{kind}");
+        }
+        assert!(verdict(server_fault("power-loss", &[0, 1])));
         assert!(!verdict(server_fault("clock-jump", &[0, 1, 2])));
         assert!(!verdict(server_fault("compact", &[])));
     }
