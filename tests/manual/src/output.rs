@@ -16,19 +16,22 @@ static NUMBERED_WORD: LazyLock<Regex> =
 pub(crate) fn first_missing<'a>(shown: &'a [String], output: &str) -> Option<&'a String> {
     let printed: Vec<_> = output.split(['\n', '\r']).map(normalize).collect();
     shown.iter().find(|line| {
-        let parts: Vec<_> = line
-            .split('…')
-            .map(|part| regex::escape(&normalize(part)))
-            .collect();
+        let parts: Vec<_> = line.split('…').map(to_pattern).collect();
         let pattern = regex(&format!("^{}$", parts.join(".*")));
         !line.trim().is_empty() && !printed.iter().any(|line| pattern.is_match(line))
     })
 }
 
+/// Returns a regular expression for `text`, in which a word with a digit matches any such word.
+fn to_pattern(text: &str) -> String {
+    let text = normalize(text);
+    let literals: Vec<_> = NUMBERED_WORD.split(&text).map(regex::escape).collect();
+    literals.join(NUMBERED_WORD.as_str())
+}
+
 fn normalize(line: &str) -> String {
-    let line = Vec::from_iter(line.split_whitespace()).join(" ");
-    NUMBERED_WORD
-        .replace_all(&line, "0")
+    Vec::from_iter(line.split_whitespace())
+        .join(" ")
         .replace("follower", "leader")
 }
 
@@ -43,6 +46,9 @@ mod tests {
             ("web-9a2-bb Running leader 900 ms", true),
             ("done … while", true),
             ("…", true),
+            ("web-… Running leader 2 s", true),
+            ("…-xq Running …", true),
+            ("db-… Running leader 2 s", false),
             ("web-5f7-xq Pending follower 1.5 s", false),
             ("web Running follower 1.5 s", false),
             ("done", false),
