@@ -22,8 +22,9 @@ parse_arguments() {
   key='' no_signature='' prefix='' with_runtime='' location=''
   while [ $# -gt 0 ]; do
     case $1 in
-      --key) key=${2:?--key needs a file}; shift ;;
-      --prefix) prefix=${2:?--prefix needs a directory}; shift ;;
+      --key=* | --prefix=*) option=$1; shift; set -- "${option%%=*}" "${option#*=}" "$@"; continue ;;
+      --key) key=${2:-}; [ -n "$key" ] || die "--key needs a file"; shift ;;
+      --prefix) prefix=${2:-}; [ -n "$prefix" ] || die "--prefix needs a directory"; shift ;;
       --no-signature) no_signature=yes ;;
       --with-runtime) with_runtime=yes ;;
       -h | --help) echo "$usage"; exit ;;
@@ -48,6 +49,13 @@ choose_destination() {
     prefix=/usr/local destination=''
   else
     if is_root; then : "${prefix:=/usr/local}"; else : "${prefix:=$HOME/.local}"; fi
+    case $prefix in
+      /*) ;;
+      # The shell does not expand the tilde in `--prefix=~/DIR`.
+      \~ | \~/*) prefix=$HOME${prefix#?} ;;
+      *) prefix=$PWD/$prefix ;;
+    esac
+    prefix=${prefix%/}
     destination=$prefix
   fi
 }
@@ -79,11 +87,13 @@ fetch_and_unpack_archive() {
     die "$location has no archive for $platform"
   [ "$(echo "$entry" | wc -l)" = 1 ] || die "SHA256SUMS lists more than one version"
   archive=${entry#*  }
+  echo "Installing $archive"
   fetch "$archive"
   [ "$(cd "$work" && sha256sum "$archive")" = "$entry" ] ||
     die "the checksum of $archive is wrong: the file is incomplete or was changed; download it again"
   mkdir "$work/tree"
-  tar -C "$work/tree" -xzf "$work/$archive" || die "cannot unpack $archive in $work"
+  tar -C "$work/tree" -xzf "$work/$archive" ||
+    die "cannot unpack $archive in ${work%/*}; check the free space, or set TMPDIR"
   if [ -n "$with_runtime" ] && [ ! -e /etc/containerd/config.toml ]; then
     mkdir -p "$work/tree/etc/containerd"
     cp "$work/tree$prefix/share/kontiki/containerd.toml" "$work/tree/etc/containerd/config.toml"

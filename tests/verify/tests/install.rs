@@ -116,6 +116,19 @@ fn installs_repeats_and_upgrades() {
 }
 
 #[test]
+fn advice_about_the_path_uses_the_absolute_prefix() {
+    let Some(machine) = Machine::new() else {
+        return;
+    };
+    let output = machine.succeeds(&format!("{INSTALL} --prefix opt/"));
+    assert!(output.contains("/opt/bin first in your PATH"), "{output}");
+    let output = machine.succeeds(&format!(
+        r#"PATH="$PWD/opt/bin:$PATH" {INSTALL} --prefix=opt/"#
+    ));
+    assert!(!output.contains("your PATH"), "{output}");
+}
+
+#[test]
 fn signing_key_can_start_with_a_tilde() {
     let Some(machine) = Machine::new() else {
         return;
