@@ -127,7 +127,14 @@ const SLOW_CHECKS: &[Step] = &[
     step("manual", &[
         ROOT,
         OPTIMIZED,
+        "GLOBIGNORE=docs/how-to/grpc.md",
         r#"cargo manual --binary "$target_dir/release/kontiki" docs/{start,how-to}/*.md"#,
+    ]),
+    step("manual-grpc", &[
+        ROOT,
+        "require grpcurl",
+        OPTIMIZED,
+        r#"cargo manual --binary "$target_dir/release/kontiki" docs/how-to/grpc.md"#,
     ]),
     step("upstream-parity", &[
         "[[ -v KONTIKI_KUBE_APISERVER ]] || skip 'KONTIKI_KUBE_APISERVER is not set'",
