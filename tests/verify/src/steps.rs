@@ -115,14 +115,21 @@ const UPGRADES: &[Step] = &[
 
 #[rustfmt::skip]
 const SLOW_CHECKS: &[Step] = &[
-    // The tests that .config/nextest.toml leaves out, and those that are marked
-    // `#[ignore = "release check: …"]`.
+    // The tests that .config/nextest.toml leaves out, and those that are marked `#[ignore]`. The
+    // filter names the exceptions, so that no new test is missed. Other steps run them, except for
+    // the one that needs an external client.
     step("slow-tests", &[
         BUILD,
         "cargo nextest run --locked --workspace --ignore-default-filter -E 'not default()'",
-        "cargo nextest run --locked --workspace --profile long --run-ignored only \
-         -E 'test(/^(backups|dependencies|fitness|full_disk|identity|sdk::replicas)::/)' \
-         -E 'test(/^sim::(backup_tests|kube::scenario_tests)::/)'",
+        "cargo nextest run --locked --workspace --run-ignored only -E 'not ( \
+         binary_id(kontiki-apiserver::memory) | test(/^(sim|upgrade|upstream_parity)::/) \
+         | test(scale_demo) | test(external_client_can_use_the_sockets))'",
+    ]),
+    step("scale-demo", &[
+        ROOT,
+        OPTIMIZED,
+        "cargo nextest run --locked --release --package kontiki-tests --test it \
+         --run-ignored only scale_demo",
     ]),
     step("manual", &[
         ROOT,
@@ -154,10 +161,12 @@ const SLOW_CHECKS: &[Step] = &[
         r#"expected=$("$target_dir/debug/kontiki" $replay)"#,
         r#"actual=$(kontiki $replay); diff <(echo "$expected") <(echo "$actual")"#,
     ]),
-    // Some of these tests are ignored in an unoptimized build.
+    // Includes the tests that are too slow without optimization. The two exceptions take their
+    // input from the environment.
     step("sim-tests", &[
         OPTIMIZED,
-        "cargo nextest run --locked --release --package kontiki-chaos sim::tests::",
+        "cargo nextest run --locked --release --package kontiki-chaos --run-ignored all \
+         -E 'test(/^sim::/) - test(/print_trace_hash|run_command_from_env/)'",
     ]),
     // The seeds are fixed, so that the result depends on the change and not on luck.
     step("sim-store", &[
