@@ -183,6 +183,12 @@ const SLOW_CHECKS: &[Step] = &[
     ]),
     step("sim-black-friday", &[OPTIMIZED, "kontiki chaos replay 0 --plan black-friday"]),
     step("sim-long-running", &[OPTIMIZED, "kontiki chaos replay 0 --plan long-running"]),
+    // With a target directory of its own, so that target/release/kontiki never has mutants.
+    step("mutants", &[
+        ROOT,
+        "CARGO_TARGET_DIR=$target_dir/mutants \
+         cargo run --locked --release --quiet --features mutants -- chaos score --budget 60s",
+    ]),
     step("real-tenants", &[ROOT, OPTIMIZED, "kontiki chaos real --plan tenants"]),
     step("real-devices", &[ROOT, OPTIMIZED, "kontiki chaos real --plan devices"]),
     step("real-dataplane", &[ROOT, OPTIMIZED, "kontiki chaos real --plan dataplane"]),
