@@ -99,7 +99,7 @@ const PRECONDITIONS: &[Step] = &[
     step("advisories", &[".ci/release/check-advisories"]).always(),
     step("scripts", &[
         "require shellcheck",
-        "shellcheck $(git grep -lE '^#!|shell=bash' .ci tests/manual/machine)",
+        "shellcheck $(git grep -lE '^#!|shell=bash' .ci tests/manual/machine tests/verify/host)",
     ]),
     step("workflows", &["require actionlint", "actionlint"]),
 ];
