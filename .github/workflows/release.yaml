@@ -11,8 +11,8 @@ concurrency: release
 
 jobs:
   release:
-    # A Debian machine with rustup, cargo-deny and syft, on which the runner is root. It keeps the
-    # target directory, so running a failed job again resumes the release.
+    # A Debian machine with rustup and the tools that CONTRIBUTING.md lists, on which the runner is
+    # root. It keeps the target directory, so running a failed job again resumes the release.
     runs-on: [self-hosted, linux, x64]
     timeout-minutes: 1440
     environment: release
@@ -26,6 +26,8 @@ jobs:
           persist-credentials: false
       - name: Check that the tag is the version
         run: grep -xF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: Check that the changelog does not call the version unreleased
+        run: grep -m1 '^## ' CHANGELOG.md | grep -v unreleased
       - run: rustup target add aarch64-unknown-linux-gnu
       - run: cargo deny fetch db
       - run: make release
