@@ -41,4 +41,5 @@ jobs:
           cache-directories: ${{ env.KONTIKI_CACHE }}
       - if: matrix.target == 'test'
         run: cargo install --locked cargo-deny --version '~0.19'
-      - run: make ${{ matrix.target }}
+      # With CI=true, a test that lacks a program fails. Only `make test` installs those programs.
+      - run: CI=${{ matrix.target == 'test' }} make ${{ matrix.target }}
