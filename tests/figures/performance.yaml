@@ -58,7 +58,7 @@
         Memory, MB: restarts.resident_bytes_before.MB
         Seconds from a restart to the first read: restarts.restart_seconds
 
-# Watches are measured by `typed-watch` below, which resumes those that kube-apiserver closes under load.
+# Watches are measured by `typed-watch` below, which decodes the events as a client would.
 - name: apiserver
   command: >-
     bench kube -o json --start --kube-apiserver $KUBE_APISERVER --etcd $ETCD --run create,get,patch,apply,list
