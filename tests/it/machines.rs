@@ -216,7 +216,11 @@ fn join_is_rejected_with_store_from_before_restore() {
         &c1.install("kontiki server install --backup-to backups")
             .expect_ok(),
     );
-    c2.install(&join_old).expect_ok();
+    let joined = c2.install(&join_old);
+    assert!(
+        joined.success && joined.stderr.contains("has no --backup-to, unlike c1"),
+        "{joined:?}"
+    );
     // An existing member may rerun its join command.
     c2.install(&join_old).expect_ok();
     c1.wait_for_output("ls backups", ".db\n");

@@ -11,6 +11,7 @@ use kontiki_proto::store::{Impact, Setting};
 use crate::config::server::ServerArgs;
 
 pub const ENCRYPTION: &str = "--encryption-provider-config";
+const BACKUP_TO: &str = "--backup-to";
 const ISSUER: &str = "--service-account-issuer";
 const NODE_PORTS: &str = "--service-node-port-range";
 /// The settings that a migrated cluster gives to the servers that join it.
@@ -35,6 +36,14 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
             uses: issuers.iter().take(1).cloned().collect(),
             accepts: issuers.clone(),
             impact: Impact::Degraded.into(),
+        },
+        // Servers always agree on this one: each backs up whether or not it leads, so only some
+        // may have a location. A join without one gets a warning, because it is often a mistake.
+        Setting {
+            name: BACKUP_TO.into(),
+            uses: Vec::from_iter(args.machine.backup_to.is_some().then(|| presence(true))),
+            accepts: vec![presence(true)],
+            impact: Impact::None.into(),
         },
     ];
     let write_keys = join(keys.write.iter());
@@ -138,6 +147,11 @@ pub fn compare_joining(
             accepts: setting.accepts,
             impact: expected.impact,
         };
+        if setting.name == BACKUP_TO && setting.uses.is_empty() && !expected.uses.is_empty() {
+            differences.warnings.push(format!(
+                "this server has no {BACKUP_TO}, unlike {member_name}, so no backup leaves its disk"
+            ));
+        }
         if agree(&setting, expected) {
             continue;
         }
