@@ -98,6 +98,13 @@ fn five_machine_cluster_survives_loss_of_first_server() {
     let pods = laptop.run("kubectl get pods -o wide").expect_ok();
     assert!(pods.contains(" w1 ") && pods.contains(" w2 "), "{pods}");
     laptop.wait_for_output("kontiki upgrade plan", "  3. c");
+    c1.run("kontiki support-bundle bundle.tar.gz --config etc/kontiki/config.yaml")
+        .expect_ok();
+    let files = c1.run("tar -tf bundle.tar.gz").expect_ok();
+    for server in [&c1, &c2, &c3] {
+        let file = format!("{}/version.json", server.api_addr().replace(':', "_"));
+        assert!(files.contains(&file), "{files}");
+    }
 
     [&c2, &c3].iter().for_each(|server| {
         w1.wait_for_output(&format!("cat {AGENT_PKI}/servers"), &server.api_addr())

@@ -62,6 +62,17 @@ impl Connector {
         })
     }
 
+    /// Returns a connector with the same credentials for another server of the cluster.
+    pub async fn for_server(&self, url: String) -> Self {
+        let cached = self.cached.lock().await.clone();
+        Self {
+            servers: vec![url],
+            dial: self.dial.clone(),
+            context: self.context.clone(),
+            cached: Mutex::new(cached),
+        }
+    }
+
     /// Returns valid credentials. The pointer stays the same until they change.
     pub async fn credentials(&self) -> Result<Arc<Credentials>> {
         let (cached, expires) = &mut *self.cached.lock().await;

@@ -104,6 +104,10 @@ impl KubeClient {
         self.connector.credentials().await.map(drop)
     }
 
+    pub fn connector(&self) -> &Connector {
+        &self.connector
+    }
+
     pub fn server_count(&self) -> usize {
         self.connector.servers.len()
     }

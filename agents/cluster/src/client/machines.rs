@@ -248,13 +248,17 @@ impl FailoverClient {
 
 /// Returns a client for all servers of the kubeconfig's cluster, and the servers' advertised URLs.
 pub async fn connect(kube: &KubeArgs) -> Result<(FailoverClient, Vec<String>)> {
-    let connector = Connector::new(kube.select()?)?;
+    discover(&Connector::new(kube.select()?)?).await
+}
+
+/// Like [`connect`], for a kubeconfig that has already been read.
+pub async fn discover(connector: &Connector) -> Result<(FailoverClient, Vec<String>)> {
     let credentials = connector.credentials().await?;
     let client = FailoverClient {
-        dial: connector.dial,
+        dial: connector.dial.clone(),
         ..FailoverClient::with_ca([], &client_tls(&credentials))?
     };
-    let mut client = client.with_servers(connector.servers)?;
+    let mut client = client.with_servers(connector.servers.clone())?;
     let (first, cluster) = client.describe().await?;
     Ok((
         client.with_servers([first].into_iter().chain(server_urls(&cluster)))?,

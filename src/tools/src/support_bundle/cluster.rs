@@ -1,8 +1,9 @@
 //! Collects each server's view of the cluster, and summaries of its objects.
 
 use anyhow::{Result, ensure};
-use futures::future::{join, join_all, select_ok};
+use futures::future::{join, join_all, join3, select_ok};
 use kontiki_client::kube::{KubeClient, Method};
+use kontiki_cluster::client::machines::discover;
 use kontiki_cluster::client::select::KubeArgs;
 use kontiki_registry::json::{list_at, str_at};
 use kontiki_server::status::report::STATUS_PATH;
@@ -34,10 +35,11 @@ pub(super) async fn collect(kube: Result<KubeArgs>, deadline: Instant) -> Vec<Pa
         client.load_credentials().await?;
         Ok(client)
     };
-    let servers = match before(deadline, connect).await {
-        Ok(client) => client.each_server(),
+    let client = match before(deadline, connect).await {
+        Ok(client) => client,
         Err(error) => return vec![Part::missing("cluster", error)],
     };
+    let servers = client.each_server();
     let lists = RESOURCES.map(|(resource, fields)| {
         let servers = &servers;
         Part::collect(
@@ -49,9 +51,26 @@ pub(super) async fn collect(kube: Result<KubeArgs>, deadline: Instant) -> Vec<Pa
     let views = servers
         .iter()
         .map(|(url, server)| collect_server(url, server, deadline));
-    let (mut parts, views) = join(join_all(lists), join_all(views)).await;
-    parts.extend(views.into_iter().flatten());
+    let others = Box::pin(collect_other_servers(&client, deadline));
+    let (mut parts, views, others) = join3(join_all(lists), join_all(views), others).await;
+    parts.extend(views.into_iter().flatten().chain(others));
     parts
+}
+
+/// Collects from the addresses that an installed cluster advertises and the kubeconfig lacks. It
+/// names only the local server, a proxy or a load balancer.
+async fn collect_other_servers(client: &KubeClient, deadline: Instant) -> Vec<Part> {
+    let connector = client.connector();
+    // Either the cluster is not installed, or the kubeconfig's servers are reported as missing.
+    let Ok((_, mut urls)) = before(deadline, discover(connector)).await else {
+        return Vec::new();
+    };
+    urls.retain(|url| !connector.servers.contains(url));
+    let views = urls.into_iter().map(|url| async move {
+        let server = KubeClient::new(connector.for_server(url.clone()).await, String::new());
+        collect_server(&url, &server, deadline).await
+    });
+    join_all(views).await.into_iter().flatten().collect()
 }
 
 async fn collect_server(url: &str, server: &KubeClient, deadline: Instant) -> Vec<Part> {
