@@ -120,6 +120,11 @@ impl KubeArgs {
             );
         }
         ensure!(
+            !files.is_empty() || !default_config_path().exists(),
+            "no kubeconfig found, as is usual on a node or a witness: run this command on a \
+             server, or add --kubeconfig"
+        );
+        ensure!(
             !files.is_empty(),
             "no kubeconfig found: specify one with --kubeconfig or KUBECONFIG, or start a cluster \
              with `kontiki up`"
