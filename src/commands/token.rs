@@ -85,6 +85,12 @@ impl TokenCommand {
                 let report =
                     json!({ "token": token.to_string(), "server": server, "command": command });
                 output.print(&report, || command)?;
+                if role == Role::Server {
+                    eprintln!(
+                        "note: add the other servers' flags for backups, encryption and access \
+                         (see their config.yaml), and first copy the files that they name"
+                    );
+                }
             }
             Self::Revoke { token, kube } => {
                 connect(&kube)

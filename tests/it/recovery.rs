@@ -404,6 +404,10 @@ fn witness_is_recovered_only_with_the_encryption_keys() {
     let printed = c1
         .install(&format!("kontiki server install {WITH_KEYS}"))
         .expect_ok();
+    assert!(
+        printed.contains("including --encryption-provider-config,"),
+        "{printed}"
+    );
     let [server, agent, _] = join_commands(&printed);
     assert_fails_with(
         witness.install(&server),

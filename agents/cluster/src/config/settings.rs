@@ -8,6 +8,7 @@ use kontiki_apiserver::KeyNames;
 use kontiki_proto::machine;
 use kontiki_proto::store::{Impact, Setting};
 
+use crate::config::file::Settings;
 use crate::config::server::ServerArgs;
 
 pub const ENCRYPTION: &str = "--encryption-provider-config";
@@ -69,6 +70,15 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
     let others = others.chain(args.security.shared_settings());
     settings.extend(others.map(|setting| equal(setting, Impact::None)));
     settings
+}
+
+/// Returns the flags in `configured` that a joining server should have too.
+pub(crate) fn flags_to_repeat(args: &ServerArgs, configured: &Settings) -> Vec<String> {
+    of_server(args, &KeyNames::default())
+        .into_iter()
+        .map(|setting| setting.name)
+        .filter(|flag| configured.contains_key(flag.trim_start_matches('-')))
+        .collect()
 }
 
 fn equal((name, value): (&str, String), impact: Impact) -> Setting {

@@ -126,7 +126,7 @@ pub async fn run(
         && !has_store
         && args.member.initial_cluster_state == InitialClusterState::New
     {
-        print_join_commands(&installer, &installed)?;
+        print_join_commands(&installer, &args, &installed)?;
     }
     Ok(())
 }
@@ -393,11 +393,13 @@ async fn check_server_ready(
 /// Prints the commands, with new tokens, that add servers, nodes and logins to the cluster.
 fn print_join_commands(
     installer: &Installer<ServerArgs>,
+    args: &ServerArgs,
     installed: &InstalledServer,
 ) -> Result<()> {
     let api = installed
         .api
         .context("a witness cannot accept join requests")?;
+    let flags = settings::flags_to_repeat(args, &installer.settings).join(", ");
     let mut lines = Vec::new();
     for (role, target) in [
         (Role::Server, "two more servers"),
@@ -409,6 +411,11 @@ fn print_join_commands(
             JoinToken::new(&installed.cas(), role, unix_now() + TOKEN_TTL_HOURS * 3_600)?
                 .join_command(api)
         ));
+        if role == Role::Server && !flags.is_empty() {
+            lines.push(format!(
+                "Add this server's flags, including {flags}, and first copy the files that they name."
+            ));
+        }
     }
     lines.push(format!(
         "\nThe tokens expire in {TOKEN_TTL_HOURS} hours. Create new ones with \

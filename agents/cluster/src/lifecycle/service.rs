@@ -161,8 +161,11 @@ impl MachinesService {
             return Ok(differences.warnings);
         }
         Err(Status::failed_precondition(format!(
-            "{}. Repeat the command with the setting of {name}, which is in its config.yaml",
-            differences.errors.join("; ")
+            "{}. Repeat the command with the settings in the config.yaml of {name}, and first \
+             copy the files that they name",
+            [differences.errors, differences.warnings]
+                .concat()
+                .join("; ")
         )))
     }
 
