@@ -65,6 +65,7 @@ fn machine_json(machine: &pb::Machine) -> Value {
         "role": machine.role,
         "address": machine.address,
         "groups": machine.groups,
+        "tokenId": (!machine.token_id.is_empty()).then_some(&machine.token_id),
         "certificateExpires": member.is_none().then_some(machine.expires),
         "member": member,
     })
@@ -104,8 +105,13 @@ async fn remove_machine(name: &str, kube: &KubeArgs) -> Result<()> {
             }
             None => println!(
                 "removed {} {name}, and revoked its key. If its join token has not expired, \
-                 revoke that with `kontiki token revoke`",
-                removed.role
+                 revoke that with `kontiki token revoke {}`",
+                removed.role,
+                if removed.token_id.is_empty() {
+                    "TOKEN"
+                } else {
+                    removed.token_id.as_str()
+                }
             ),
         }
         if Role::from_name(&removed.role) == Some(Role::Agent)

@@ -34,7 +34,7 @@ pub(crate) enum TokenCommand {
     },
     /// Revoke a join token. Machines that have already joined are not affected
     Revoke {
-        /// Token to revoke
+        /// Token to revoke, or its ID from `kontiki machine remove` or `kontiki machine list -o json`
         token: String,
         #[command(flatten)]
         kube: KubeArgs,

@@ -376,7 +376,7 @@ fn removed_server_and_node_are_refused_and_can_join_again() {
     c3.start();
     c3.wait_for_output("cat log", "this member has been removed from the cluster");
 
-    c1.run("kontiki machine remove w1").expect_ok();
+    let removed = c1.run("kontiki machine remove w1").expect_ok();
     assert_fails_with(w1.run(&as_node), "You must be logged in");
     assert_fails_with(c1.run("kubectl get node w1"), "NotFound");
 
@@ -385,6 +385,11 @@ fn removed_server_and_node_are_refused_and_can_join_again() {
     fs::remove_dir_all(c3.file("var/lib/kontiki/server/store")).unwrap();
     c3.install(&server).expect_ok();
     check_deployment(&c3, "web");
+
+    c1.run(removed.split('`').nth(1).unwrap()).expect_ok();
+    let mut w2 = Machine::new("w2", "127.25.42.9");
+    assert_fails_with(w2.install(&agent), "the token was revoked");
+    assert_fails_with(c1.run("kontiki token revoke 1"), "has the ID 1");
 }
 
 #[test]

@@ -63,6 +63,9 @@ pub(super) struct RevokedKey {
     pub(super) is_node: bool,
     /// When its last certificate expires, in seconds since the epoch.
     pub(super) until: i64,
+    /// See [`IdentityRecord::join_token`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) join_token: Option<u64>,
 }
 
 /// A node or a login whose certificate the cluster renews.
@@ -81,6 +84,10 @@ pub(super) struct IdentityRecord {
     /// The ID of the token that created a login with the role `user`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) token: Option<u64>,
+    /// The ID of the token with which it joined. Unlike `token`, a removal does not revoke it,
+    /// because other machines may need it. Earlier versions do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) join_token: Option<u64>,
 }
 
 /// Returns the names of the nodes whose certificates the cluster renews, or `None` if the cluster is

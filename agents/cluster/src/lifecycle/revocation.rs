@@ -66,6 +66,7 @@ pub(super) async fn retire_removed_servers(records: &Records) -> Result<(), KvEr
                 is_node: false,
                 // A server that is started again signs new certificates for its keys.
                 until: unix_now() + MAX_LIFETIME_SECS,
+                join_token: None,
             };
             for key_id in keys {
                 revoke(records, key_id, &revocation).await?;

@@ -18,8 +18,8 @@ use tonic::{Request, Response, Status};
 use super::installed::InstalledServer;
 use super::membership::{self, unavailable};
 use super::records::{
-    IDENTITIES_PREFIX, IdentityRecord, REVOKED_PREFIX, Records, RevokedKey, SERVERS_PREFIX,
-    ServerRecord, server_key,
+    IDENTITIES_PREFIX, IdentityRecord, REVOKED_KEYS_PREFIX, REVOKED_PREFIX, Records, RevokedKey,
+    SERVERS_PREFIX, ServerRecord, server_key,
 };
 use super::{ca_rotation, revocation};
 use crate::config::machine::MAX_LIFETIME_SECS;
@@ -197,7 +197,7 @@ impl MachinesService {
     }
 
     /// Decides whether the key in `csr` gets a certificate. Returns the groups and the token ID
-    /// for its record, which only the role `user` has.
+    /// for its record.
     async fn authorize_key(
         &self,
         role: Role,
@@ -215,7 +215,7 @@ impl MachinesService {
         if let Some(record) =
             registered.filter(|_| !is_revoked && (role != Role::User || token.is_empty()))
         {
-            return Ok((record.groups.clone(), record.token));
+            return Ok((record.groups.clone(), record.join_token.or(record.token)));
         }
         let token = self.authorize_token(token, role).await?;
         if is_revoked {
@@ -230,7 +230,6 @@ impl MachinesService {
                 "the token is for the user {user}, not {name}"
             )));
         }
-        let token_id = grant.as_ref().map(|_| token.id);
         let groups = grant.map(|grant| grant.groups).unwrap_or_default();
         if existing.is_some() && registered.is_none_or(|record| record.groups != groups) {
             return Err(Status::already_exists(format!(
@@ -238,7 +237,7 @@ impl MachinesService {
                  longer exists, run `kontiki machine remove {name}`"
             )));
         }
-        Ok((groups, token_id))
+        Ok((groups, Some(token.id)))
     }
 
     /// Revokes the key of a node or a login, and deletes its record.
@@ -260,11 +259,40 @@ impl MachinesService {
             is_node: Role::from_name(role) == Some(Role::Agent),
             // A renewal on a full disk is not recorded.
             until: record.expires.max(unix_now() + self.installed.lifetime),
+            join_token: record.join_token,
         };
         revocation::revoke(&self.records, &key_id(&key), &revoked)
             .await
             .map_err(unavailable)?;
         self.records.delete(record_key).await.map_err(unavailable)
+    }
+
+    /// Takes a token or its ID. An ID must be on record, so that a mistyped one is not reported as
+    /// revoked.
+    async fn resolve_token_id(&self, text: &str) -> Result<u64, Status> {
+        let Ok(id) = text.parse::<u64>() else {
+            let token: JoinToken = text.parse().map_err(invalid)?;
+            token.verify(&self.installed.cas()).map_err(invalid)?;
+            return Ok(token.id);
+        };
+        let current = self
+            .records
+            .list::<IdentityRecord>(IDENTITIES_PREFIX)
+            .await
+            .map_err(unavailable)?;
+        let removed = self
+            .records
+            .list::<RevokedKey>(REVOKED_KEYS_PREFIX)
+            .await
+            .map_err(unavailable)?;
+        if current.iter().any(|r| r.value.join_token == Some(id))
+            || removed.iter().any(|r| r.value.join_token == Some(id))
+        {
+            return Ok(id);
+        }
+        Err(Status::not_found(format!(
+            "no token of a node or a login has the ID {id}: see `kontiki machine list -o json`"
+        )))
     }
 
     async fn revoke_token_id(&self, id: u64) -> Result<(), Status> {
@@ -323,6 +351,7 @@ impl MachinesService {
                 }),
                 name: member.name,
                 groups: Vec::new(),
+                token_id: String::new(),
             }
         });
         let mut entries: Vec<_> = members.collect();
@@ -347,6 +376,11 @@ impl MachinesService {
                 address,
                 expires: stored.value.expires,
                 member: None,
+                token_id: stored
+                    .value
+                    .join_token
+                    .map(|id| id.to_string())
+                    .unwrap_or_default(),
                 groups: match Role::from_name(role) {
                     Some(role) => login_groups(role, stored.value.groups),
                     None => Vec::new(),
@@ -451,7 +485,8 @@ impl Machines for MachinesService {
             expires: now + lifetime,
             step: cas.step,
             groups,
-            token,
+            token: token.filter(|_| role == Role::User),
+            join_token: token,
         };
         let mut certificate = cas
             .sign(ca, &subject, &csr.key, now, lifetime)
@@ -581,9 +616,9 @@ impl Machines for MachinesService {
     }
 
     async fn revoke_token(&self, request: Request<pb::Token>) -> RpcResult<Nothing> {
-        let token: JoinToken = require_admin(request)?.text.parse().map_err(invalid)?;
-        token.verify(&self.installed.cas()).map_err(invalid)?;
-        self.revoke_token_id(token.id).await?;
+        let text = require_admin(request)?.text;
+        let id = self.resolve_token_id(&text).await?;
+        self.revoke_token_id(id).await?;
         Ok(Response::new(Nothing {}))
     }
 
