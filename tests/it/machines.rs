@@ -117,6 +117,7 @@ fn five_machine_cluster_survives_loss_of_first_server() {
     c1.kill();
     check_deployment(&laptop, "later");
     assert_fails_with(laptop.run("kontiki upgrade plan"), "c1 is unreachable");
+    laptop.wait_for_output("kontiki status", "--replace");
     assert_fails_with(
         laptop.run("kontiki machine remove c2"),
         "too few reachable servers would remain",

@@ -115,8 +115,9 @@ fn backup_problem(name: &str, backup: &Backup, now: i64) -> Option<Problem> {
 
 fn down_problem(Member { name, address, .. }: &Member) -> Problem {
     let remedy = format!(
-        "start it, or check that its peers can reach it; if it is permanently lost, run: kontiki \
-         machine remove {name} (or `kontiki member remove` if the cluster was started with flags)"
+        "start it, or check that its peers can reach it; if it is permanently lost, join a new \
+         server of that name with --replace, or run: kontiki machine remove {name} (`kontiki \
+         member remove` if the cluster was started with flags)"
     );
     let description = format!("{name} is unreachable at {address}");
     Problem::new(name, UNREACHABLE, description, remedy)
