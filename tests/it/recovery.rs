@@ -429,9 +429,13 @@ fn witness_is_recovered_only_with_the_encryption_keys() {
         witness.install(recover),
         "add its --encryption-provider-config",
     );
-    witness
-        .install(&format!("{recover} {WITH_KEYS}"))
-        .expect_ok();
+    let identity_first = keys.replace("providers: [", "providers: [{identity: {}}, ");
+    fs::write(witness.file("keys.yaml"), identity_first).unwrap();
+    let recovered = witness.install(&format!("{recover} {WITH_KEYS}"));
+    assert!(
+        recovered.success && recovered.stderr.contains("in plaintext"),
+        "{recovered:?}"
+    );
     witness.wait_for_output("kubectl get secret db -o jsonpath={.data.a}", "Yg==");
     w1.install(&format!(
         "kontiki agent install --join {}",

@@ -149,6 +149,11 @@ impl ObjectImporter {
         Ok(self.keyring.decrypt(&mut kv).await?)
     }
 
+    /// Returns whether a value is encrypted, and a server would rewrite it in plaintext.
+    pub fn loses_encryption(&self, key: &[u8], value: &[u8]) -> bool {
+        self.keyring.loses_encryption(key, value)
+    }
+
     /// Returns the value that stores `object` at `key`.
     ///
     /// # Errors

@@ -153,15 +153,24 @@ impl Restore {
 }
 
 /// Fails if the snapshot has objects that the server could not read. It would never become ready,
-/// and would store new Secrets unencrypted.
+/// and would store new Secrets unencrypted. Warns if the server would decrypt objects for good.
 async fn check_decryptable(source: &RestoreSource, args: &ServerArgs) -> Result<()> {
     let importer = ObjectImporter::open(args.security.encryption_provider_config.clone())?;
+    let mut loses_encryption = false;
     for (key, entry) in source.entries()? {
+        loses_encryption |= importer.loses_encryption(&key, &entry.value);
         importer.check_decryptable(key, entry.value).await.context(
             "the cluster's objects are encrypted: add its --encryption-provider-config. If a key \
              is lost, add --ignore-preflight-errors encryption, and use etcdctl to delete the \
              objects and then the prefix /kontiki/history/",
         )?;
+    }
+    if loses_encryption {
+        eprintln!(
+            "warning: the server will store encrypted objects of the snapshot in plaintext, \
+             because --encryption-provider-config has `identity` first for their resource, or does \
+             not list it. To encrypt them, make a key its first provider"
+        );
     }
     Ok(())
 }

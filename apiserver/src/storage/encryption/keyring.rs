@@ -64,6 +64,10 @@ impl Keyring {
         self.providers().key_names()
     }
 
+    pub(crate) fn loses_encryption(&self, key: &[u8], value: &[u8]) -> bool {
+        is_encrypted(key, value) && self.providers().writes_plaintext(key)
+    }
+
     /// Reloads the providers if the file has changed.
     pub(super) async fn reload(&self) -> Result<(), EncryptionError> {
         let Some(file) = &self.file else {

@@ -199,6 +199,10 @@ impl Providers {
             .as_ref()
     }
 
+    pub(super) fn writes_plaintext(&self, key: &[u8]) -> bool {
+        self.write_provider(key).is_none()
+    }
+
     /// Queries the KMS plugins that are used for writes. Returns whether any of them has a new key.
     pub(super) async fn refresh(&self) -> Result<bool, EncryptionError> {
         let mut changed = false;
