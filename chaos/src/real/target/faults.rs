@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use kontiki_client::kubeconfig;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -37,21 +38,40 @@ pub(super) struct ExternalInjector<'a> {
     pub(super) nodes: Vec<String>,
 }
 
-/// Returns the node name and PID of each agent that runs on this machine.
-pub(super) fn local_agents() -> Vec<(String, i32)> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
-    pids.filter_map(|pid| {
-        let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let argv: Vec<String> = cmdline
-            .split(|b| *b == 0)
-            .map(|w| String::from_utf8_lossy(w).into_owned())
-            .collect();
-        let is_agent = argv.first()?.ends_with("kontiki") && argv.iter().any(|w| w == "agent");
-        let name = argv.iter().find_map(|w| w.strip_prefix("--name="))?;
-        is_agent.then(|| (name.to_owned(), pid))
-    })
-    .collect()
+/// Returns the node name and PID of each agent in `procfs` whose cluster has the CA bundle `ca`.
+/// A name alone proves nothing: every cluster of `kontiki up` has a `node-1`.
+fn local_agents(procfs: &Path, ca: &[u8]) -> Vec<(String, i32)> {
+    let entries = std::fs::read_dir(procfs).into_iter().flatten().flatten();
+    let agents: Vec<(String, i32)> = entries
+        .filter_map(|entry| {
+            let pid = entry.file_name().to_str()?.parse().ok()?;
+            Some((agent_name(&entry.path(), ca)?, pid))
+        })
+        .collect();
+    // A copy of a cluster has the same CA, so either of two namesakes could be the wrong one.
+    let is_unique = |name: &str| agents.iter().filter(|agent| agent.0 == name).count() == 1;
+    agents
+        .iter()
+        .filter(|agent| is_unique(&agent.0))
+        .cloned()
+        .collect()
+}
+
+/// Returns the node name of a process, if it is an agent whose `--ca` file contains `ca`.
+fn agent_name(process: &Path, ca: &[u8]) -> Option<String> {
+    let cmdline = std::fs::read_to_string(process.join("cmdline")).ok()?;
+    let argv: Vec<&str> = cmdline.split('\0').collect();
+    if !argv.first()?.ends_with("kontiki") || !argv.contains(&"agent") {
+        return None;
+    }
+    let name = argv.iter().find_map(|arg| arg.strip_prefix("--name="))?;
+    let path = argv.iter().find_map(|arg| arg.strip_prefix("--ca="))?;
+    // The agent may have its own mount namespace.
+    let file = match path.strip_prefix('/') {
+        Some(path) => process.join("root").join(path),
+        None => process.join("cwd").join(path),
+    };
+    (std::fs::read(file).ok()?.trim_ascii() == ca.trim_ascii()).then(|| name.to_owned())
 }
 
 fn show_status(remaining: Duration, faults: u32) {
@@ -185,13 +205,17 @@ impl ExternalInjector<'_> {
     }
 
     async fn stop_agent(&self, id: u32, rng: &mut PlanRng) -> Result<String> {
-        let candidates: Vec<(String, i32)> = local_agents()
+        let ca = kubeconfig::load(&[self.kubeconfig.into()])?
+            .context(None)?
+            .cluster
+            .ca()?;
+        let candidates: Vec<(String, i32)> = local_agents(Path::new("/proc"), &ca)
             .into_iter()
             .filter(|(name, _)| self.nodes.contains(name))
             .collect();
         let (node, pid) = rng
             .pick(&candidates)
-            .context("no agent of the cluster runs on this machine")?
+            .context("no agent on this machine has the cluster's --ca= and a unique --name=")?
             .clone();
         let lease = self.watchdog.arm(
             &format!("agent-{id}"),
@@ -230,5 +254,31 @@ impl ExternalInjector<'_> {
         } else {
             bail!("pid {pid} was not stopped")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn agents_of_other_clusters_are_not_paused() {
+        let procfs = tempfile::tempdir().unwrap();
+        for (pid, name, ca) in [
+            ("1", "a", "ours"),
+            ("2", "a", "theirs"),
+            ("3", "b", "theirs"),
+            ("4", "c", "ours"),
+            ("5", "c", "ours"),
+        ] {
+            let process = procfs.path().join(pid);
+            fs::create_dir_all(process.join("root")).unwrap();
+            fs::write(process.join("root/ca.crt"), ca).unwrap();
+            let cmdline = format!("kontiki\0agent\0--name={name}\0--ca=/ca.crt\0");
+            fs::write(process.join("cmdline"), cmdline).unwrap();
+        }
+        assert_eq!(local_agents(procfs.path(), b"ours"), [("a".to_owned(), 1)]);
     }
 }
