@@ -30,6 +30,13 @@ impl ClusterArgs {
         self.data_dir.clone().unwrap_or_else(up_data_dir)
     }
 
+    /// For commands that use `--data-dir` only to select the cluster.
+    pub(crate) fn warn_if_data_dir_is_ignored(&self) {
+        if self.data_dir.is_some() && self.kube.is_explicit() {
+            eprintln!("warning: --data-dir is ignored with --kubeconfig or --context");
+        }
+    }
+
     /// Returns the cluster to query and, if `kontiki up` runs it, its state file. As in all
     /// commands, flags win over `KUBECONFIG`. Without either, a running `kontiki up` is the default.
     pub(crate) fn select(&self) -> Result<(KubeArgs, Option<State>)> {

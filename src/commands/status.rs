@@ -26,6 +26,7 @@ pub(crate) struct StatusArgs {
 
 /// Runs the command. Fails if the cluster has a problem, so that scripts can check the exit code.
 pub(crate) async fn run(args: &StatusArgs) -> Result<()> {
+    args.cluster.warn_if_data_dir_is_ignored();
     let (kube, local) = args.cluster.select()?;
     let response = kube
         .connect()?

@@ -98,6 +98,7 @@ pub(crate) async fn run(args: &VersionArgs) -> Result<()> {
 }
 
 async fn fetch_server_version(cluster: &ClusterArgs) -> Result<Value> {
+    cluster.warn_if_data_dir_is_ignored();
     let (kube, _) = cluster.select()?;
     let client = kube.connect()?;
     // A credential plugin may wait for a login, and has its own timeout.

@@ -527,3 +527,12 @@ fn reinstall_fails_if_the_restarted_agent_exits() {
         "has not connected to a server",
     );
 }
+
+#[test]
+fn status_warns_that_kubeconfig_overrides_data_dir() {
+    let laptop = Machine::new("laptop", "127.0.0.1");
+    assert_fails_with(
+        laptop.run("kontiki status --kubeconfig absent --data-dir ."),
+        "--data-dir is ignored",
+    );
+}
