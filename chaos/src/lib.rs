@@ -17,7 +17,6 @@
 //! - [`measure`]: the impact of each fault on the store and on workloads.
 //! - [`verdict`]: the result of a run and its exit code.
 //! - [`report`]: HTML, JSON and JUnit reports.
-//! - `plural`: numbers with their nouns, for messages.
 //!
 //! For users' own software:
 //! - [`operator`]: tests an operator with a fault at each of its API calls.
@@ -37,7 +36,6 @@ pub mod measure;
 pub mod mutants;
 pub mod operator;
 pub mod plan;
-mod plural;
 pub mod real;
 pub mod report;
 pub mod score;

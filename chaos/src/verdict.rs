@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kontiki_control::plural::counted;
 use kontiki_experiment::status::Run;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -13,7 +14,6 @@ use crate::measure::impact::{FaultImpact, Percentiles};
 use crate::measure::{impact, recovery, service};
 use crate::plan::application::label_of;
 use crate::plan::{Mode, Plan};
-use crate::plural::counted;
 
 /// The overall result of a run, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use kontiki_control::plural::counted;
 use serde::Serialize;
 
 use super::snapshot::{DELETION_FIELD, Fields, Identity, Snapshot};
-use crate::plural::counted;
 
 /// Values are truncated to this length in messages.
 const MAX_VALUE_CHARS: usize = 80;

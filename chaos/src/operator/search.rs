@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use futures::{StreamExt as _, stream};
+use kontiki_control::plural::counted;
 use tokio::time::Instant;
 
 use super::fault::{self, FaultKey, FaultKind, Schedule, is_work};
 use super::reference::{Reference, SymptomKind};
 use super::report::{Case, Finding, Report, last_lines};
 use super::trial::{Outcome, Test};
-use crate::plural::counted;
 use crate::real::progress;
 
 /// The second run without faults starts later, so that a value which depends on the time differs.

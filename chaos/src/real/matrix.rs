@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_control::plural::counted;
 use kontiki_local::host::tool;
 use regex::Regex;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,6 @@ use crate::check::Violation;
 use crate::history::{FaultOutcome, FaultRecord};
 use crate::measure::service::{self, ServiceImpact, format_seconds};
 use crate::plan::{Entry, matrix};
-use crate::plural::counted;
 use crate::verdict::{CommandResult, Verdict};
 
 /// The file in the output directory that has one line for each finished cell.

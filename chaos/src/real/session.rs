@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use futures::future::OptionFuture;
 use kontiki_base::env::Env;
+use kontiki_control::plural::counted;
 use kontiki_experiment::status::Run;
 use kontiki_local::launch::wait::retry;
 use kontiki_local::local_cluster::readiness;
@@ -41,7 +42,6 @@ use crate::load::observer::Observer;
 use crate::load::{etcd, informer, lease, watch};
 use crate::plan::fault::Fault;
 use crate::plan::{Event, Plan, Workload};
-use crate::plural::counted;
 use crate::verdict::Convergence;
 
 /// Maximum time for a new cluster to start serving.

@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_control::plural::counted;
 use serde::Serialize;
 
 use crate::mutants::{CATALOGUE, Mutant, Needs, find};
 use crate::plan::HumanDuration;
-use crate::plural::counted;
 use crate::real::args::parse_duration;
 use crate::sim::cli::{plan_replay_command, replay_command};
 use crate::sim::schedule::scenario::Scenario;

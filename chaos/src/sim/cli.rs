@@ -12,6 +12,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use kontiki_base::env::Env as _;
 use kontiki_cluster::cli::format_table;
+use kontiki_control::plural::counted;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::env::SystemEnv;
 use parking_lot::Mutex;
@@ -26,7 +27,6 @@ use crate::measure::impact::FaultImpact;
 use crate::measure::recovery::Recovery;
 use crate::measure::{impact, recovery};
 use crate::plan::{HumanDuration, Plan};
-use crate::plural::counted;
 use crate::report::files;
 use crate::verdict::{CommandResult, Verdict};
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use kontiki_client::kubeconfig;
+use kontiki_control::plural::counted;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -16,7 +17,6 @@ use crate::history::{FaultOutcome, FaultRecord, HealRecord, Record};
 use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
 use crate::plan::{Plan, PlanRng};
-use crate::plural::counted;
 use crate::real::args::Allow;
 use crate::real::progress;
 use crate::real::system::watchdog::Watchdog;

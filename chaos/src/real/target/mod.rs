@@ -21,6 +21,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 pub(crate) use api::ExternalCluster;
 use kontiki_base::env::Env;
+use kontiki_control::plural::counted;
 use kontiki_proto::env::{SystemEnv, terminated};
 
 use super::args::RealArgs;
@@ -32,7 +33,6 @@ use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
 use crate::measure::impact;
 use crate::plan::{HumanDuration, KvLoad, Plan};
-use crate::plural::counted;
 use crate::verdict::{CommandResult, Findings};
 
 /// The prefix of the run's Kubernetes namespace.
