@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use kontiki_base::env::Env;
+use kontiki_control::plural::counted;
 use kontiki_local::host::tool;
 use kontiki_proto::env::SystemEnv;
 
@@ -143,7 +144,7 @@ fn try_netns(scope: &RunScope) -> Result<String> {
     let dropped = net.dropped_packets(&link)?[0];
     net.heal(&link)?;
     ensure!(dropped > 0, "a cut link dropped no packets");
-    Ok(format!("a cut link dropped {dropped} packets"))
+    Ok(format!("a cut link dropped {}", counted(dropped, "packet")))
 }
 
 /// Measures the round trip of a TCP handshake from the clients' namespace to another namespace.

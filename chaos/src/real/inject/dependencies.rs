@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kontiki_control::plural::counted;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -58,7 +59,7 @@ impl Injector {
         match (by_servers, failed_calls() - before) {
             (_, 0) => Err(InjectError::Unproven("no target called it".into())),
             (0, _) => Ok("a sentinel write failed; no target used the directory".into()),
-            (calls, _) => Ok(format!("it failed {calls} calls")),
+            (calls, _) => Ok(format!("it failed {}", counted(calls, "call"))),
         }
     }
 

@@ -3,6 +3,8 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use kontiki_control::plural::counted;
+
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::plan::PlanRng;
 use crate::plan::fault::{Direction, Plane, Port, Shape};
@@ -178,9 +180,9 @@ impl Injector {
             .collect();
         if unproven_links.is_empty() {
             return Ok(format!(
-                "{} directed links dropped every probe ({} packets)",
-                links.len(),
-                counts.iter().sum::<u64>()
+                "{} dropped every probe ({})",
+                counted(links.len(), "directed link"),
+                counted(counts.iter().sum::<u64>(), "packet")
             ));
         }
         Err(InjectError::Unproven(format!(
@@ -243,7 +245,8 @@ impl Injector {
         match dropped?.iter().sum::<u64>() {
             0 => Err(InjectError::Unproven("the rule dropped no packets".into())),
             packets => Ok(format!(
-                "a new connection timed out; {packets} packets were dropped"
+                "a new connection timed out; {} dropped",
+                counted(packets, "packet")
             )),
         }
     }
@@ -262,7 +265,7 @@ impl Injector {
         self.run.env.sleep(duration).await;
         let lost = net.counter("lost")?.saturating_sub(before);
         if lost > 0 {
-            Ok(format!("{lost} packets were lost"))
+            Ok(format!("{} lost", counted(lost, "packet")))
         } else {
             Err(InjectError::Unproven("no packet was lost".into()))
         }
@@ -283,7 +286,8 @@ impl Injector {
         let dropped = net.counter("thinned")?.saturating_sub(before);
         if dropped > 0 {
             Ok(format!(
-                "{dropped} packets were dropped for exceeding {kbytes} kB/s"
+                "{} dropped for exceeding {kbytes} kB/s",
+                counted(dropped, "packet")
             ))
         } else {
             Err(InjectError::Unproven(
