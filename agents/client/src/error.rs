@@ -47,6 +47,11 @@ impl ApiError {
         self.code == Code::Internal && self.message.contains("failed calling webhook")
     }
 
+    /// Returns whether the server refused to create an object because its namespace is terminating.
+    pub fn is_namespace_terminating(&self) -> bool {
+        self.code == Code::Forbidden && self.invalid_fields == ["metadata.namespace"]
+    }
+
     /// Returns whether the write may have been applied despite this error.
     pub fn is_ambiguous(&self) -> bool {
         matches!(

@@ -366,6 +366,11 @@ impl Runner {
             Some(StopReason::Failed { error, .. }) if error.code == Code::Fenced => {
                 (Outcome::Fenced, None)
             }
+            // The owner is about to be deleted too. Upstream does not report this either.
+            Some(StopReason::Failed { error, .. }) if error.is_namespace_terminating() => {
+                self.caches.queue.add_rate_limited(key.clone());
+                (Outcome::Retry, None)
+            }
             Some(StopReason::Failed {
                 error,
                 object,
@@ -464,6 +469,7 @@ const fn is_reportable(code: Code, verb: Verb) -> bool {
 mod tests {
     use kontiki_base::env::Env;
     use kontiki_client::ApiConfig;
+    use kontiki_client::error::ApiError;
     use kontiki_control::controllers::Controller;
     use kontiki_proto::env::SystemEnv;
 
@@ -480,22 +486,48 @@ mod tests {
         min_interval: Duration::ZERO,
     };
 
-    #[tokio::test]
-    async fn key_pauses_after_a_slow_reconcile_that_wrote_nothing() {
+    fn runner_and_key() -> (Arc<Runner>, ReconcileRequest) {
         let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
         let api = ApiConfig {
             endpoints: vec!["http://127.0.0.1:1".into()],
             ..ApiConfig::default()
         };
         let caches = Caches::new(&api, env.clone(), Arc::default(), Default::default()).unwrap();
-        let (recorder, _) = Recorder::new(caches.client.clone(), env.clone(), Default::default());
+        let (recorder, _) = Recorder::new(caches.client.clone(), env, Default::default());
         let (term_guard, _) = tokio::sync::mpsc::channel(1);
         let runner = Runner::new(caches, Term::new(1), recorder, term_guard);
         let key = ReconcileRequest {
             controller: &SLOW,
             key: Default::default(),
         };
-        let started = env.now_mono();
+        (runner, key)
+    }
+
+    #[tokio::test]
+    async fn create_in_a_terminating_namespace_is_not_reported() {
+        let (runner, key) = runner_and_key();
+        for (field, is_reported) in [("spec", true), ("metadata.namespace", false)] {
+            let error = ApiError {
+                invalid_fields: vec![field.into()],
+                ..ApiError::new("create", Code::Forbidden, "")
+            };
+            let result = PlanResult {
+                stopped: Some(StopReason::Failed {
+                    error,
+                    object: Default::default(),
+                    verb: Verb::Create,
+                }),
+                ..PlanResult::default()
+            };
+            assert_eq!(runner.handle_result(&key, result), Outcome::Retry);
+            assert_eq!(runner.reconcile_states().contains_key(&key), is_reported);
+        }
+    }
+
+    #[tokio::test]
+    async fn key_pauses_after_a_slow_reconcile_that_wrote_nothing() {
+        let (runner, key) = runner_and_key();
+        let started = runner.caches.env.now_mono();
         assert_eq!(runner.process_key(&key).await, Outcome::NoOp);
         let pause = runner.reconcile_states()[&key].not_before.since(started);
         assert!(pause >= SLOW_RECONCILE * PAUSE_FACTOR);

@@ -121,7 +121,7 @@ pub(crate) fn to_tonic(status: &Status) -> tonic::Status {
                 status_details.retry_after_seconds,
             ))));
         }
-        if status.code == Code::Invalid {
+        if matches!(status.code, Code::Invalid | Code::Forbidden) {
             add_field_violations(&status_details.causes, &mut details);
         }
     }
@@ -181,6 +181,21 @@ mod tests {
             (violation.r#type.as_str(), violation.subject.as_str()),
             ("RESOURCE_VERSION", "pods/p")
         );
+    }
+
+    #[test]
+    fn forbidden_keeps_its_causes() {
+        let details = Details {
+            causes: vec![Cause {
+                reason: "NamespaceTerminating".into(),
+                message: "namespace a is being terminated".into(),
+                field: "metadata.namespace".into(),
+            }],
+            ..Details::default()
+        };
+        let status = to_tonic(&Status::new(Code::Forbidden, "x").with_details(details));
+        let violations = status.get_details_bad_request().unwrap().field_violations;
+        assert_eq!(violations[0].field, "metadata.namespace");
     }
 
     #[test]
