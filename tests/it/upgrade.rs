@@ -25,7 +25,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::containers::CriCluster;
-use crate::drivers::{CSI_MANIFESTS, csi_driver_pod};
+use crate::drivers::{CSI_MANIFESTS, csi_driver_pod_in};
 use crate::guards::admin_client;
 
 const CLIENTS: usize = 50;
@@ -122,6 +122,16 @@ fn earlier_binary() -> PathBuf {
     std::env::var_os("KONTIKI_EARLIER")
         .expect("KONTIKI_EARLIER must be the path of an earlier kontiki binary")
         .into()
+}
+
+/// `kontiki up` of 0.2.0 does not mount a node's directory at the kubelet's path.
+fn agent_root_dir(cluster: &Cluster, node: &str) -> PathBuf {
+    let version = Command::new(earlier_binary()).arg("--version").output();
+    if version.unwrap().stdout.starts_with(b"kontiki 0.2.") {
+        cluster.file(node)
+    } else {
+        "/var/lib/kubelet".into()
+    }
 }
 
 /// Stops a process, which `kontiki up` restarts with the installed binary. Returns its old PID.
@@ -273,7 +283,8 @@ fn upgrade_restarts_no_container_and_keeps_csi_volumes() {
         return;
     };
     cluster.apply(CSI_MANIFESTS);
-    cluster.apply(&csi_driver_pod("node-1", disks.path()));
+    let root_dir = agent_root_dir(&cluster.0, "node-1");
+    cluster.apply(&csi_driver_pod_in(&root_dir, "node-1", disks.path()));
     run_workloads(&cluster, "old", &json!({"resource": "limits.memory"}));
     cluster.kubectl("exec old-statefulset-0 -- /demo write /data/f kept");
     let old_containers = || {
