@@ -5,6 +5,7 @@ use std::path::Path;
 
 use clap::builder::StyledStr;
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
+use kontiki_cluster::host::paths::default_config_path;
 
 use super::cli::{CONVENTIONS, Cli};
 use super::help::{CHAOS_GROUPS, Groups, ROOT_GROUPS};
@@ -235,11 +236,14 @@ fn configuration_reference() -> String {
 }
 
 fn assert_is_current(name: &str, generated: &str) {
+    // The page shows root's path, whoever generates it.
+    let own_config = default_config_path().display().to_string();
+    let generated = generated.replace(&own_config, "/etc/kontiki/config.yaml");
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("docs/reference")
         .join(name);
     if std::env::var_os("UPDATE_REFERENCE").is_some() {
-        std::fs::write(&path, generated).unwrap();
+        std::fs::write(&path, &generated).unwrap();
     }
     let committed = std::fs::read_to_string(&path).unwrap();
     let first_difference = generated
