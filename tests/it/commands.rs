@@ -134,7 +134,7 @@ const FAILING_COMMANDS: &[(&[&str], i32, &[&str])] = &[
             "--from-etcd",
             "http://127.0.0.1:1",
             "--data-dir",
-            "/nonexistent/new",
+            concat!(env!("CARGO_TARGET_TMPDIR"), "/imported"),
         ],
         1,
         &["127.0.0.1:1"],
