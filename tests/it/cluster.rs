@@ -286,6 +286,16 @@ fn down_leaves_no_processes() {
 }
 
 #[test]
+fn restarted_cluster_leaves_the_well_known_ports_to_others() {
+    let cluster = Cluster::start(1, 1);
+    cluster.kontiki(&["down"]).expect_ok();
+    cluster.up(1, 1);
+    let state = cluster.state();
+    assert_ne!(state["forward"].as_str().unwrap(), "127.0.0.1:6443");
+    assert_ne!(state["nodes"][0]["port"].as_u64().unwrap(), 10251);
+}
+
+#[test]
 fn down_works_with_renamed_binary() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::copy(
@@ -293,7 +303,7 @@ fn down_works_with_renamed_binary() {
         dir.path().join("k"),
     )
     .unwrap();
-    let cluster = Cluster::start_with_binary(dir.path().join("k"), 1, 0, &[]);
+    let cluster = Cluster::start_with_binary(dir.path().join("k"), 1, 0, &["--any-ports"]);
     let api = format!("127.0.0.1:{}", cluster.server(0)["api"]);
     cluster.kontiki(&["down"]).expect_ok();
     assert!(std::net::TcpStream::connect(api).is_err());

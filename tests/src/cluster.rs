@@ -55,12 +55,10 @@ impl Cluster {
     /// # Panics
     /// Panics if the cluster does not start.
     pub fn start_with(servers: u8, nodes: u8, extra_args: &[&str]) -> Self {
-        // Another test's cluster would take a well-known port while a server is down.
-        let args = [&["--any-ports"], extra_args].concat();
-        Self::start_with_binary(kontiki_binary(), servers, nodes, &args)
+        Self::start_with_binary(kontiki_binary(), servers, nodes, extra_args)
     }
 
-    /// Like [`Self::start_with`], but runs the given `kontiki` binary, on the well-known ports.
+    /// Like [`Self::start_with`], but runs the given `kontiki` binary.
     ///
     /// # Panics
     /// Panics if the cluster does not start.
@@ -86,7 +84,7 @@ impl Cluster {
         let servers = servers.to_string();
         let nodes = nodes.to_string();
         let test_pid = std::process::id().to_string();
-        let args = [
+        let mut args = vec![
             "up",
             "--detach",
             "--servers",
@@ -97,12 +95,16 @@ impl Cluster {
             &test_pid,
             READY_TIMEOUT_FLAG,
         ];
-        let runtime: &[&str] = if extra_args.contains(&"--runtime") {
-            &[]
-        } else {
-            &["--runtime", "hollow"]
-        };
-        let output = self.kontiki(&[&args, runtime, extra_args].concat());
+        if !extra_args.contains(&"--runtime") {
+            args.extend(["--runtime", "hollow"]);
+        }
+        // Another test's cluster would take a well-known port while a server is down. Earlier
+        // versions lack the flag.
+        if self.binary == kontiki_binary() {
+            args.push("--any-ports");
+        }
+        args.extend(extra_args);
+        let output = self.kontiki(&args);
         if !output.success {
             self.print_logs();
         }
