@@ -3,7 +3,7 @@
 //! `UPDATE_REFERENCE=1` merges the exported metrics into the page. It removes none, because a
 //! metric with labels is exported only after its first sample.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::containers::CriCluster;
 use crate::tidy::{all_rust_files, repo_root};
@@ -170,6 +170,7 @@ fn documented_metrics_exist_in_the_source() {
 
     let page = read_page();
     let source: String = all_rust_files().into_iter().map(|(_, text)| text).collect();
+    let literals: BTreeSet<&str> = source.split('"').collect();
     let is_registered = |name: &str| {
         let name = PREFIXES
             .iter()
@@ -178,9 +179,10 @@ fn documented_metrics_exist_in_the_source() {
         let stems = SUFFIXES
             .iter()
             .filter_map(|suffix| name.strip_suffix(suffix));
-        stems
-            .chain([name])
-            .any(|stem| source.contains(&format!("\"{stem}")))
+        stems.chain([name]).any(|stem| {
+            let literal = literals.range(stem..).next();
+            literal.is_some_and(|literal| literal.starts_with(stem))
+        })
     };
     let mut names: Vec<String> = ENDPOINTS
         .iter()
