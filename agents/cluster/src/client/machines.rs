@@ -40,6 +40,11 @@ const HEDGE_DELAY: Duration = Duration::from_millis(150);
 const MAX_ROUNDS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The cluster was not set up with `kontiki server install`, so it does not offer the service.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct NotInstalled(anyhow::Error);
+
 /// A client for several servers. The server that responded most recently is tried first.
 #[derive(Clone)]
 pub struct FailoverClient {
@@ -183,6 +188,7 @@ impl FailoverClient {
         }
         let mut best = None::<(String, Description)>;
         let mut failures = Vec::new();
+        let mut lacks_service = false;
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         while !best
             .as_ref()
@@ -197,10 +203,16 @@ impl FailoverClient {
             };
             match result {
                 Ok(description) => best = Some((url, description)),
-                Err(status) => failures.push(describe_failure(&url, &status)),
+                Err(status) => {
+                    lacks_service |= status.code() == Code::Unimplemented;
+                    failures.push(describe_failure(&url, &status));
+                }
             }
         }
         drop(requests);
+        if best.is_none() && lacks_service {
+            return Err(NotInstalled(all_failed_error(&failures)).into());
+        }
         let best = best.ok_or_else(|| all_failed_error(&failures))?;
         self.servers.sort_by_key(|(url, _)| *url != best.0);
         Ok(best)

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use futures::future::{join, join_all, join3, select_ok};
 use kontiki_client::kube::{KubeClient, Method};
-use kontiki_cluster::client::machines::discover;
+use kontiki_cluster::client::machines::{NotInstalled, discover};
 use kontiki_cluster::client::select::KubeArgs;
 use kontiki_registry::json::{list_at, str_at};
 use kontiki_server::status::report::STATUS_PATH;
@@ -61,9 +61,13 @@ pub(super) async fn collect(kube: Result<KubeArgs>, deadline: Instant) -> Vec<Pa
 /// names only the local server, a proxy or a load balancer.
 async fn collect_other_servers(client: &KubeClient, deadline: Instant) -> Vec<Part> {
     let connector = client.connector();
-    // Either the cluster is not installed, or the kubeconfig's servers are reported as missing.
-    let Ok((_, mut urls)) = before(deadline, discover(connector)).await else {
-        return Vec::new();
+    let mut urls = match before(deadline, discover(connector)).await {
+        Ok((_, urls)) => urls,
+        Err(error) if error.is::<NotInstalled>() => return Vec::new(),
+        Err(error) => {
+            let error = error.context("cannot discover the other servers");
+            return vec![Part::missing("servers", error)];
+        }
     };
     urls.retain(|url| !connector.servers.contains(url));
     let views = urls.into_iter().map(|url| async move {
@@ -137,5 +141,27 @@ async fn list(
             .extend_pairs([("limit", PAGE_SIZE), ("continue", token)])
             .finish();
         page = server.get(&format!("/api/v1/{resource}?{query}")).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_proto::client::ClientTls;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_discovery_is_reported() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("https://{}", silent.local_addr().unwrap());
+        let tls = ClientTls {
+            ca_pem: Vec::new(),
+            identity: None,
+        };
+        let client = KubeClient::for_servers(vec![url], &tls).unwrap();
+        let parts = Box::pin(collect_other_servers(&client, Instant::now())).await;
+        assert_eq!(parts.len(), 1);
+        let error = parts[0].error.as_ref().unwrap();
+        assert_eq!(error.to_string(), "cannot discover the other servers");
     }
 }
