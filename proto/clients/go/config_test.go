@@ -3,6 +3,7 @@ package kontiki
 import (
 	"context"
 	"fmt"
+	"os"
 	"path/filepath"
 	"testing"
 	"time"
@@ -54,6 +55,22 @@ func TestTokenFileWinsOverTokenAndPlugin(t *testing.T) {
 	loaded, _, err := credentialsIn(testContext(t), dir)
 	wantEqual(t, err, nil)
 	wantEqual(t, loaded.token, "from-file")
+}
+
+func TestUnreadableTokenFileFallsBackToTheLastToken(t *testing.T) {
+	dir := writeConfig(t, validCluster, "token: inline, tokenFile: token")
+	config, err := LoadConfig(dir+"/config", "")
+	wantEqual(t, err, nil)
+	token := func() string {
+		loaded, err := readCredentials(&config)
+		wantEqual(t, err, nil)
+		return loaded.token
+	}
+	wantEqual(t, token(), "inline")
+	writeFile(t, dir+"/token", "from-file")
+	wantEqual(t, token(), "from-file")
+	wantEqual(t, os.Remove(dir+"/token"), nil)
+	wantEqual(t, token(), "from-file")
 }
 
 func TestPluginGetsItsArgumentsAndSetsTheExpiry(t *testing.T) {

@@ -50,13 +50,9 @@ func readCredentials(config *Config) (credentials, error) {
 	if err != nil {
 		return credentials{}, err
 	}
-	tokenFile, err := config.user.readFile("tokenFile")
+	token, err := config.user.token()
 	if err != nil {
 		return credentials{}, err
-	}
-	token := strings.TrimSpace(string(tokenFile))
-	if token == "" {
-		token = config.user.text("token")
 	}
 	return credentials{string(ca), string(certificate), string(key), token}, nil
 }

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 
 	"sigs.k8s.io/yaml"
 )
@@ -32,6 +33,7 @@ type entry struct {
 	kind, name string
 	dir        string // where relative paths start
 	fields     map[string]any
+	lastToken  atomic.Pointer[string] // last read from tokenFile
 }
 
 func defaultPaths() ([]string, error) {
@@ -88,13 +90,13 @@ func (k *kubeconfig) merge(path string) error {
 		k.currentContext = file.CurrentContext
 	}
 	for _, item := range file.Clusters {
-		k.add(&entry{"cluster", item.Name, dir, item.Cluster})
+		k.add(&entry{kind: "cluster", name: item.Name, dir: dir, fields: item.Cluster})
 	}
 	for _, item := range file.Users {
-		k.add(&entry{"user", item.Name, dir, item.User})
+		k.add(&entry{kind: "user", name: item.Name, dir: dir, fields: item.User})
 	}
 	for _, item := range file.Contexts {
-		k.add(&entry{"context", item.Name, dir, item.Context})
+		k.add(&entry{kind: "context", name: item.Name, dir: dir, fields: item.Context})
 	}
 	return nil
 }
@@ -190,6 +192,22 @@ func (e *entry) readFile(field string) ([]byte, error) {
 		return nil, fmt.Errorf("cannot read the %s of %v: %w", field, e, err)
 	}
 	return content, nil
+}
+
+// token returns the contents of a user's tokenFile. As in client-go, if that is unreadable or
+// empty, it returns its previous contents, or else the token field.
+func (e *entry) token() (string, error) {
+	content, err := e.readFile("tokenFile")
+	if token := strings.TrimSpace(string(content)); token != "" {
+		e.lastToken.Store(&token)
+	}
+	if last := e.lastToken.Load(); last != nil {
+		return *last, nil
+	}
+	if token := e.text("token"); token != "" {
+		return token, nil
+	}
+	return "", err
 }
 
 func (e *entry) pem(field string) ([]byte, error) {

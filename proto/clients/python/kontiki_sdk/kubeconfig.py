@@ -51,6 +51,7 @@ class _Entry:
     name: str
     directory: Path
     fields: dict = dataclasses.field(repr=False)
+    last_token: str | None = dataclasses.field(default=None, repr=False)
 
     def __str__(self):
         return f"{self.kind} {self.name!r} in the kubeconfig"
@@ -63,6 +64,16 @@ class _Entry:
             return path.read_bytes()
         except OSError as error:
             raise ConfigError(f"cannot read {path}, the {field} of {self}: {error}") from error
+
+    def token(self):
+        """As in client-go: the contents of `tokenFile`, its previous contents, or else `token`."""
+        fallback = self.last_token or self.fields.get("token")
+        try:
+            self.last_token = (self.read("tokenFile") or b"").decode().strip() or self.last_token
+        except ConfigError:
+            if not fallback:
+                raise
+        return self.last_token or fallback
 
     def pem(self, field):
         if not (data := self.fields.get(f"{field}-data")):
@@ -126,7 +137,7 @@ class Config:
         user = self._user
         certificate = user.pem("client-certificate")
         key = user.pem("client-key")
-        token = (user.read("tokenFile") or b"").decode().strip() or user.fields.get("token")
+        token = user.token()
         expires = time.time() + FILE_TTL
         # As in kubectl, other credentials take precedence over a plugin.
         if user.fields.get("exec") and not (token or certificate):

@@ -64,6 +64,14 @@ class KubeconfigTest(unittest.TestCase):
         self.assertEqual(credentials.token, "from-file")
         self.assertNotIn("from-file", repr(credentials))
 
+    def test_unreadable_token_file_falls_back_to_the_last_token(self):
+        config = self.load({}, {"token": "inline", "tokenFile": "token"})
+        self.assertEqual(config.credentials().token, "inline")
+        (self.dir / "token").write_text("from-file")
+        self.assertEqual(config.credentials().token, "from-file")
+        (self.dir / "token").unlink()
+        self.assertEqual(config.credentials().token, "from-file")
+
     def test_plugin_gets_its_arguments_and_sets_the_expiry(self):
         output = {"status": {"token": "t", "expirationTimestamp": "1970-01-01T00:01:00Z"}}
         env = [{"name": "OUT", "value": json.dumps(output)}]

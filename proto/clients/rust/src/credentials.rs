@@ -225,6 +225,19 @@ mod tests {
         assert_eq!(credentials.authorization.unwrap(), "Bearer from-file");
     }
 
+    #[test]
+    fn unreadable_token_file_falls_back_to_the_last_token() {
+        let dir = tempfile::tempdir().unwrap();
+        let user = "token: inline, tokenFile: token";
+        let config = config::tests::load(dir.path(), "server: 'https://a'", user).unwrap();
+        let token = || config.context.user.token().unwrap().unwrap();
+        assert_eq!(token(), "inline");
+        std::fs::write(dir.path().join("token"), "from-file").unwrap();
+        assert_eq!(token(), "from-file");
+        std::fs::remove_file(dir.path().join("token")).unwrap();
+        assert_eq!(token(), "from-file");
+    }
+
     #[tokio::test]
     async fn plugin_gets_its_arguments_and_sets_the_expiry() {
         let user = r#"exec: {command: sh, provideClusterInfo: true,

@@ -5,9 +5,11 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::error::{Error, Result};
@@ -68,6 +70,7 @@ impl Kubeconfig {
                         dir: path.with_file_name(""),
                         fields: item[kind].clone(),
                         files,
+                        last_token: Arc::default(),
                     });
                 }
             }
@@ -87,6 +90,7 @@ impl Kubeconfig {
         // As in client-go, credentials are never sent in clear text.
         if !cluster.uses_tls() {
             user.fields = Value::Null;
+            user.last_token = Arc::default();
         }
         let others = self.of_kind("cluster").filter(|e| e.is_server_of(cluster));
         let mut servers = Vec::new();
@@ -135,6 +139,8 @@ pub struct Entry {
     dir: PathBuf,
     files: FileAccess,
     pub(crate) fields: Value,
+    /// The token that was last read from `tokenFile`.
+    last_token: Arc<Mutex<Option<String>>>,
 }
 
 impl fmt::Display for Entry {
@@ -211,13 +217,21 @@ impl Entry {
             .ok_or_else(|| Error::Config(format!("{self} has no server")))
     }
 
-    /// Returns the contents of a user's `tokenFile`, or else its `token`.
+    /// Returns the contents of a user's `tokenFile`. As in client-go, if that is unreadable or
+    /// empty, returns its previous contents, or else `token`.
     pub fn token(&self) -> Result<Option<String>> {
-        let file = self.read("tokenFile")?.unwrap_or_default();
-        Ok(match String::from_utf8_lossy(&file).trim() {
-            "" => self.text("token").map(str::to_owned),
-            token => Some(token.to_owned()),
-        })
+        let file = self.read("tokenFile");
+        let mut last = self.last_token.lock();
+        if let Ok(Some(bytes)) = &file {
+            let text = String::from_utf8_lossy(bytes);
+            if !text.trim().is_empty() {
+                *last = Some(text.trim().to_owned());
+            }
+        }
+        match last.as_deref().or_else(|| self.text("token")) {
+            Some(token) => Ok(Some(token.to_owned())),
+            None => file.map(|_| None),
+        }
     }
 
     /// Returns a user's certificate and its key. As in client-go, a key alone has no effect.
