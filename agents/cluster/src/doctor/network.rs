@@ -144,13 +144,18 @@ pub(super) fn check_advertised(network: &ClusterNetwork, ip: IpAddr, was_guessed
     Check::Address.ok(format!("this server advertises {ip}"))
 }
 
-/// Checks that this machine can connect to the addresses that the servers advertise.
-pub(super) async fn check_servers(servers: &[String]) -> Finding {
+pub(crate) async fn unreachable_servers(servers: &[String]) -> Vec<String> {
     let attempts = servers.iter().map(|server| async move {
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await;
         (!matches!(connected, Ok(Ok(_)))).then_some(server)
     });
-    let unreachable: Vec<_> = join_all(attempts).await.into_iter().flatten().collect();
+    let unreachable = join_all(attempts).await;
+    unreachable.into_iter().flatten().cloned().collect()
+}
+
+/// Checks that this machine can connect to the addresses that the servers advertise.
+pub(super) async fn check_servers(servers: &[String]) -> Finding {
+    let unreachable = unreachable_servers(servers).await;
     let message = format!(
         "cannot connect to {}, which the cluster advertises",
         join_list(&unreachable)

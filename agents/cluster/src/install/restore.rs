@@ -188,7 +188,14 @@ pub(super) async fn dry_run(
         .await?
         .network()?;
     let ip = server_host::choose_addresses(installer, network.as_ref())?;
-    Box::pin(server_host::check(installer, ip, network, PortCheck::Skip)).await?;
+    Box::pin(server_host::check(
+        installer,
+        ip,
+        network,
+        PortCheck::Skip,
+        false,
+    ))
+    .await?;
     println!("Nothing was written. To restore, repeat the command without --dry-run.");
     Ok(())
 }

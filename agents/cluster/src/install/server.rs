@@ -197,7 +197,14 @@ async fn bootstrap(
     }
     let restored = source.as_ref().map(Restore::network).transpose()?.flatten();
     let ip = server_host::choose_addresses(installer, restored.as_ref())?;
-    let network = Box::pin(server_host::check(installer, ip, restored, PortCheck::Run)).await?;
+    let network = Box::pin(server_host::check(
+        installer,
+        ip,
+        restored,
+        PortCheck::Run,
+        replace,
+    ))
+    .await?;
     let args = server_args(installer)?;
     let peer = SocketAddr::new(ip, peer_listen_address(&args.member).port());
     let dir = args.member.data_dir.join(PKI_DIR);

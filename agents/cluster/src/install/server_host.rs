@@ -11,6 +11,7 @@ use super::preflight;
 use crate::client::machines::FailoverClient;
 use crate::config::server::ServerArgs;
 use crate::doctor::machine::Machine;
+use crate::doctor::network::unreachable_servers;
 use crate::host::address;
 use crate::store::config::peer_listen_address;
 
@@ -73,6 +74,7 @@ pub(super) async fn check(
     ip: IpAddr,
     restored: Option<ClusterNetwork>,
     port_check: PortCheck,
+    replace: bool,
 ) -> Result<ClusterNetwork> {
     let args = installer.service_args()?;
     let mut cluster = None;
@@ -84,9 +86,10 @@ pub(super) async fn check(
             .context("--token is required: create one with `kontiki token create server`")?;
         let mut client = FailoverClient::with_pin([url.clone()], token.pin)?;
         let (mut description, network) = preflight::describe_cluster(&mut client).await?;
-        // The cluster still advertises a server that this one replaces at the same address.
         let own_address = SocketAddr::new(ip, args.listen_api.port()).to_string();
-        description.servers.retain(|server| *server != own_address);
+        // A witness is not advertised.
+        let replaces_server = replace && !args.machine.witness;
+        omit_replaced(&mut description.servers, &own_address, replaces_server).await;
         cluster = Some(description);
         existing = Some(network);
     }
@@ -107,4 +110,42 @@ pub(super) async fn check(
     findings.extend(machine.check_advertised(was_guessed));
     preflight::conclude(installer, &findings)?;
     Ok(network)
+}
+
+/// Removes the server that this one replaces from the advertised addresses. They have no names, so
+/// at another address it is recognized by being the only one that is down.
+async fn omit_replaced(servers: &mut Vec<String>, own_address: &str, replace: bool) {
+    if servers.iter().any(|server| server == own_address) {
+        servers.retain(|server| server != own_address);
+    } else if replace && servers.len() > 1 {
+        let unreachable = unreachable_servers(servers).await;
+        if let [lost] = unreachable.as_slice() {
+            servers.retain(|server| server != lost);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_replaced_server_may_be_down() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let up = listener.local_addr().unwrap().to_string();
+        let up = up.as_str();
+        // Nothing can listen on port 0.
+        let [lost, down, new] = ["127.0.0.2:0", "127.0.0.3:0", "127.0.0.4:0"];
+        for (advertised, own, replace, checked) in [
+            (vec![up, lost], new, true, vec![up]),
+            (vec![up, lost, down], lost, true, vec![up, down]),
+            (vec![up, lost, down], new, true, vec![up, lost, down]),
+            (vec![up, down], new, false, vec![up, down]),
+            (vec![down], new, true, vec![down]),
+        ] {
+            let mut servers: Vec<_> = advertised.into_iter().map(String::from).collect();
+            omit_replaced(&mut servers, own, replace).await;
+            assert_eq!(servers, checked);
+        }
+    }
 }
