@@ -22,6 +22,10 @@ use crate::migrate::{Migration, is_upstream_snapshot};
 use crate::pki::ca::{CaKind, CaSet, Predecessor};
 use crate::pki::certificate::random_bytes;
 
+const PLAINTEXT_WARNING: &str = "the server will store encrypted objects of the snapshot in \
+    plaintext, because --encryption-provider-config has `identity` first for their resource, or \
+    does not list it. To encrypt them, make a key its first provider";
+
 /// A snapshot that has been read and checked. Nothing has been written yet.
 pub(super) struct Restore {
     source: RestoreSource,
@@ -64,6 +68,9 @@ impl Restore {
             .await?;
             report(&migration.report());
             migration.check()?;
+            if migration.loses_encryption() {
+                eprintln!("warning: {PLAINTEXT_WARNING}");
+            }
             for (flag, value) in migration.settings() {
                 installer.set_default(flag, value);
             }
@@ -166,11 +173,7 @@ async fn check_decryptable(source: &RestoreSource, args: &ServerArgs) -> Result<
         )?;
     }
     if loses_encryption {
-        eprintln!(
-            "warning: the server will store encrypted objects of the snapshot in plaintext, \
-             because --encryption-provider-config has `identity` first for their resource, or does \
-             not list it. To encrypt them, make a key its first provider"
-        );
+        eprintln!("warning: {PLAINTEXT_WARNING}");
     }
     Ok(())
 }

@@ -36,6 +36,8 @@ pub(super) struct Objects {
     pub(super) failure_count: u64,
     /// Whether a value could not be decrypted.
     pub(super) lacks_key: bool,
+    /// Whether an encrypted object is carried over in plaintext.
+    pub(super) loses_encryption: bool,
     /// The CA bundle that the old cluster published to its pods.
     pub(super) root_ca: Option<String>,
 }
@@ -45,6 +47,7 @@ impl Objects {
         let mut objects = Self::default();
         let mut k3s = K3sObjects::default();
         for (key, Entry { stamp, value }) in old {
+            let loses_encryption = importer.loses_encryption(&key, &value);
             let dropped_as = match importer.decode(&key, value).await {
                 Ok(Imported::Object {
                     resource, object, ..
@@ -57,6 +60,7 @@ impl Objects {
                     mut object,
                     warnings,
                 }) => {
+                    objects.loses_encryption |= loses_encryption;
                     k3s.release(&resource, &mut object);
                     objects.observe(resource, &object, &warnings);
                     let value = importer.encode(&key, object).await?;
@@ -162,4 +166,36 @@ fn is_control_plane(resource: &str, object: &Value) -> bool {
             }
             _ => false,
         }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn secret_loses_encryption_only_if_identity_is_first() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let open = |providers: [&Value; 2]| {
+            let config = json!({
+                "apiVersion": "apiserver.config.k8s.io/v1",
+                "kind": "EncryptionConfiguration",
+                "resources": [{"resources": ["secrets"], "providers": providers}],
+            });
+            std::fs::write(file.path(), config.to_string()).unwrap();
+            ObjectImporter::open(Some(file.path().into())).unwrap()
+        };
+        let keys = json!([{"name": "one", "secret": "MDEyMzQ1Njc4OWFiY2RlZg=="}]);
+        let aes = json!({"aesgcm": {"keys": keys}});
+        let identity = json!({"identity": {}});
+        let key = Bytes::from("/registry/secrets/default/db");
+        let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"uid": "1"}});
+        let encrypted = open([&aes, &identity]).encode(&key, secret).await.unwrap();
+        for (providers, expected) in [([&aes, &identity], false), ([&identity, &aes], true)] {
+            let value = encrypted.clone();
+            let old = Entries::from([(key.clone(), Entry { stamp: None, value })]);
+            let objects = Objects::convert(&open(providers), old).await.unwrap();
+            assert_eq!(objects.entries[&key].value.starts_with(b"{"), expected);
+            assert_eq!(objects.loses_encryption, expected);
+        }
+    }
 }

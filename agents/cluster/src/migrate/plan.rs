@@ -116,6 +116,11 @@ impl Migration {
         Ok(())
     }
 
+    /// Returns whether an encrypted object is carried over in plaintext.
+    pub(crate) fn loses_encryption(&self) -> bool {
+        self.objects.loses_encryption
+    }
+
     /// Returns the old cluster's settings, by flag.
     pub(crate) fn settings(&self) -> impl Iterator<Item = (&'static str, Value)> {
         self.found.iter().map(|(flag, Found { values, .. })| {
