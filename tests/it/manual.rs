@@ -122,6 +122,7 @@ pub(crate) fn node_modules() -> Option<PathBuf> {
     if !have("node") || !have("npm") {
         return None;
     }
+    let _lock = python::lock_cache();
     // npm writes this file last, so an installation that was killed does not count.
     if !modules.join(".package-lock.json").is_file() {
         std::fs::create_dir_all(&dir).expect("the cache is writable");

@@ -1,5 +1,6 @@
 //! A Python virtual environment with gRPC, created once and cached outside the source tree.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -37,9 +38,23 @@ pub fn cache_dir() -> PathBuf {
     cache.expect("KONTIKI_CACHE, XDG_CACHE_HOME or HOME must be set")
 }
 
+/// Keeps other tests from checking or installing cached packages until the file is dropped.
+///
+/// # Panics
+/// Panics if the cache cannot be created or locked.
+pub fn lock_cache() -> File {
+    let dir = cache_dir();
+    let file = std::fs::create_dir_all(&dir)
+        .and_then(|()| File::open(&dir))
+        .expect("the cache should be creatable");
+    file.lock().expect("the cache should support locks");
+    file
+}
+
 /// Returns a Python interpreter that can `import grpc`, creating the environment if needed. Records
 /// a skipped test and returns `None` if that fails.
 pub fn interpreter() -> Option<PathBuf> {
+    let _lock = lock_cache();
     let venv = cache_dir().join("python");
     let python = venv.join("bin/python");
     if python.is_file()
