@@ -2,6 +2,7 @@
 //!
 //! The namespaces are those of `ip netns`, so that users can enter them with `ip netns exec`.
 
+use std::fs::File;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -30,11 +31,22 @@ pub fn list() -> Vec<String> {
         .collect()
 }
 
+/// Opens the file whose lock guards the mount on `dir`: shared to add a namespace, and exclusive to
+/// unmount. It is the parent directory, because `ip netns add` locks `dir` itself.
+pub(crate) fn open_mount_lock(dir: &str) -> Result<File, ToolError> {
+    let parent = Path::new(dir).parent().unwrap_or(Path::new("/"));
+    tool::with_path(parent, File::open(parent))
+}
+
 /// Creates a namespace whose loopback interface is up.
 ///
 /// # Errors
 /// Fails if the name is taken, or without root privileges.
 pub fn create(name: &str) -> Result<(), ToolError> {
+    // If `DIR` were unmounted halfway, its next mount would hide this namespace's mount, and the
+    // namespace could not be deleted.
+    let lock = open_mount_lock(DIR)?;
+    tool::with_path(Path::new(DIR), lock.lock_shared())?;
     ip(&format!("netns add {name}"))?;
     ip(&format!("-n {name} link set lo up"))
 }
@@ -100,10 +112,7 @@ pub(crate) fn with_subnet(address: IpAddr) -> String {
 /// # Errors
 /// Fails if the namespace does not exist, or without root privileges.
 pub fn enter(name: &str) -> io::Result<()> {
-    Ok(setns(
-        std::fs::File::open(path(name))?,
-        CloneFlags::CLONE_NEWNET,
-    )?)
+    Ok(setns(File::open(path(name))?, CloneFlags::CLONE_NEWNET)?)
 }
 
 /// Runs `work` on a new thread inside a namespace, and waits for the result.

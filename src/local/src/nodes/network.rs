@@ -1,6 +1,7 @@
 //! The testbed's network: a namespace for each node, the bridge that connects them, and the host's
 //! uplink to the bridge.
 
+use std::fs::TryLockError;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
@@ -160,6 +161,12 @@ fn claim_mount(dir: &str, marker: &str) -> Result<(), TestbedError> {
 
 /// Unmounts `dir` if a testbed caused the mount and no namespace is left in it.
 fn release_mount(dir: &str, marker: &str) -> Result<(), TestbedError> {
+    let lock = netns::open_mount_lock(dir)?;
+    match lock.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Ok(()),
+        Err(TryLockError::Error(error)) => return with_path(dir, Err(error)),
+    }
     let is_empty = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
     if !is_empty || !Path::new(marker).exists() {
         return Ok(());
@@ -266,6 +273,11 @@ mod tests {
             if !was_mounted {
                 mount();
             }
+            let adding = netns::open_mount_lock(&dir).unwrap();
+            adding.lock_shared().unwrap();
+            release_mount(&dir, &marker).unwrap();
+            assert!(is_mount_point(&dir), "a namespace is being added");
+            adding.unlock().unwrap();
             release_mount(&dir, &marker).unwrap();
             let is_mounted = is_mount_point(&dir);
             if is_mounted {

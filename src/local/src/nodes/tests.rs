@@ -148,7 +148,7 @@ impl ExternalNetwork {
     fn new(prefix: &str) -> Self {
         let netns = format!("{prefix}-far");
         let device = format!("{prefix}f");
-        exec::ip(&format!("netns add {netns}")).unwrap();
+        crate::host::netns::create(&netns).unwrap();
         let external = Self(netns.clone());
         exec::ip(&format!(
             "link add {device} type veth peer name eth0 netns {netns}"
