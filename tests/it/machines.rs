@@ -124,9 +124,10 @@ fn five_machine_cluster_survives_loss_of_first_server() {
     );
     let server = laptop.run("kontiki token create server").expect_ok();
     assert_fails_with(replacement.install(&server), "add --replace");
-    replacement
-        .install(&format!("{server} --replace"))
-        .expect_ok();
+    let replaced = replacement.install(&format!("{server} --replace"));
+    let warnings = replaced.stderr.clone();
+    replaced.expect_ok();
+    assert!(!warnings.contains("cannot connect"), "{warnings}");
 
     c3.kill();
     c3.ip = "127.25.1.8".into();

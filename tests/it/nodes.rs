@@ -245,6 +245,7 @@ fn restart_with_threshold(cluster: &CriCluster, threshold: &str) {
         "--servers=1",
         "--nodes=1",
         "--runtime=cri",
+        "--timeout=8m",
         "--while-process",
         &std::process::id().to_string(),
     ]);

@@ -90,7 +90,8 @@ pub(crate) fn check_healthy_cluster(cluster: &Cluster) {
         "etcd_server_has_leader",
         " INFO ",
     ];
-    Host::new(CONFIG).check_bundle(&cluster.file(""), "2m", &expected);
+    let text = Host::new(CONFIG).check_bundle(&cluster.file(""), "2m", &expected);
+    assert!(!text.contains("cannot discover"));
 }
 
 /// The last of the three servers must be frozen.
