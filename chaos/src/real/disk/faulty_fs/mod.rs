@@ -148,16 +148,19 @@ impl FaultyFs {
         self.shared.inodes.lock().lose_power(unsynced, rng)
     }
 
-    /// Unmounts the file system and discards its content.
+    /// Unmounts the file system, discards its content and removes the mount point.
     ///
     /// # Errors
     /// Fails if the file system is still in use.
     pub(crate) fn unmount(&self) -> std::io::Result<()> {
         self.update_faults(|s| *s = DiskFaults::default());
-        match self.session.lock().take() {
-            Some(session) => session.umount_and_join(),
-            None => Ok(()),
-        }
+        let Some(session) = self.session.lock().take() else {
+            return Ok(());
+        };
+        drop(session);
+        // Copies of the mount in other mount namespaces keep the session's threads running.
+        // Removing the mount point detaches them.
+        std::fs::remove_dir(&self.mount_point)
     }
 }
 
@@ -184,6 +187,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use std::io::{Read as _, Write as _};
+    use std::process::{Command, Stdio};
 
     use super::*;
 
@@ -268,6 +272,29 @@ mod tests {
         assert_eq!(triggered, [true; 3]);
         drop(file);
         fs.unmount().unwrap();
+    }
+
+    #[test]
+    fn unmount_detaches_copies_in_other_mount_namespaces() {
+        if !kontiki_skip::have_root() {
+            return;
+        }
+        let Some((_dir, fs)) = mounted() else { return };
+        let mut other = Command::new("unshare")
+            .args(["--mount", "sh", "-c", "echo; exec cat"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        other.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let has_copy = || {
+            let mounts = std::fs::read_to_string(format!("/proc/{}/mounts", other.id())).unwrap();
+            mounts.contains(fs.path().to_str().unwrap())
+        };
+        assert!(has_copy());
+        fs.unmount().unwrap();
+        assert!(!has_copy());
+        other.wait().unwrap();
     }
 
     #[test]
