@@ -68,15 +68,13 @@ impl RunScope {
     pub(crate) fn new(random: u64) -> Result<Self, ToolError> {
         let id = format!("{:06x}", random & 0xff_ffff);
         let scope = Self::from_id(&id);
-        tool::with_path(&scope.dir, std::fs::create_dir_all(&scope.dir))?;
-        let owner = scope.dir.join("owner");
-        tool::with_path(
-            &owner,
-            std::fs::write(
-                &owner,
-                process_identity(std::process::id()).unwrap_or_default(),
-            ),
-        )?;
+        // Another run would garbage-collect the directory while it has no owner.
+        let staged = scope.dir.with_extension("new");
+        let owner = process_identity(std::process::id()).unwrap_or_default();
+        let created = std::fs::create_dir_all(&staged)
+            .and_then(|()| std::fs::write(staged.join("owner"), owner))
+            .and_then(|()| std::fs::rename(&staged, &scope.dir));
+        tool::with_path(&scope.dir, created)?;
         Ok(scope)
     }
 
@@ -281,9 +279,9 @@ mod tests {
 
     #[test]
     fn garbage_collection_skips_kept_directories() {
-        let scope = RunScope::from_id("00babe");
-        std::fs::create_dir_all(&scope.dir).unwrap();
+        let scope = RunScope::new(u64::from(std::process::id()) ^ 0xba_be00).unwrap();
         scope.remove(true).unwrap();
+        std::fs::remove_file(scope.dir.join("owner")).unwrap();
         assert!(
             !collect_garbage(false).iter().any(|(id, _)| *id == scope.id) && scope.dir.exists()
         );
@@ -292,10 +290,12 @@ mod tests {
 
     #[test]
     fn reused_pid_is_not_the_owner() {
-        let scope = RunScope::from_id("00dead");
-        std::fs::create_dir_all(&scope.dir).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let scope = RunScope {
+            id: "00dead".into(),
+            dir: dir.path().into(),
+        };
         std::fs::write(scope.dir.join("owner"), format!("{} 1", std::process::id())).unwrap();
         assert!(!scope.is_owner_alive());
-        scope.remove(false).unwrap();
     }
 }
