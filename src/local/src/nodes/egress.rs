@@ -5,6 +5,7 @@
 //! host. IPv6 is not forwarded, because that can be enabled only for the whole host.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,6 +17,7 @@ use super::exec::{TestbedError, output, with_path};
 use super::plan::Plan;
 use crate::host::routes::{self, HostRoute};
 
+const DEVICE_SYSCTLS: &str = "/proc/sys/net/ipv4/conf";
 const LINK_LOCAL: &str = "169.254.0.0/16";
 /// Name suffix of the host interfaces that lead to testbeds.
 const UPLINK_SUFFIX: &str = "-up";
@@ -29,9 +31,13 @@ fn table_name(plan: &Plan) -> String {
 /// Returns the path of a device's IPv4 forwarding sysctl. Writing the sysctl of the pseudo-device
 /// `all` overwrites the setting of every device.
 fn forwarding_sysctl(device: &str) -> PathBuf {
-    Path::new("/proc/sys/net/ipv4/conf")
-        .join(device)
-        .join("forwarding")
+    Path::new(DEVICE_SYSCTLS).join(device).join("forwarding")
+}
+
+/// Keeps a testbed that stops from switching forwarding off after another has found it on.
+fn lock_forwarding() -> Result<File, TestbedError> {
+    let locked = File::open(DEVICE_SYSCTLS).and_then(|dir| dir.lock().map(|()| dir));
+    with_path(DEVICE_SYSCTLS, locked)
 }
 
 fn is_forwarding(device: &str) -> bool {
@@ -67,6 +73,7 @@ pub(super) fn enable(plan: &Plan) -> Result<(), TestbedError> {
         super::network::set_default_routes(plan, node)?;
     }
     let devices = external_devices(routes::list().map_err(TestbedError::Routes)?);
+    let _lock = lock_forwarding()?;
     nft(&render_ruleset(plan, &devices, is_forwarding("all")))?;
     // Enable forwarding only on these devices. The host-wide setting belongs to the host's
     // administrator.
@@ -90,6 +97,7 @@ pub(super) fn is_enabled(plan: &Plan) -> bool {
 pub(super) fn disable(plan: &Plan) -> Result<(), TestbedError> {
     let table = table_name(plan);
     nft(&format!("table ip {table}\ndelete table ip {table}\n"))?;
+    let _lock = lock_forwarding()?;
     // Other clusters on this host may still need forwarding.
     let tables = output(Command::new("nft").args(["list", "tables", "ip"]))?;
     let in_use_by_others = tables
