@@ -229,8 +229,8 @@ impl Findings {
         let is_required = !plan.expect.checks.is_empty()
             || plan.workload.required_checks().any(|name| name == check);
         if is_required {
-            self.vacuous
-                .push(format!("{check} saw no {}", missing.join(", no ")));
+            let reason = check::counters::describe_missing(missing);
+            self.vacuous.push(format!("{check} {reason}"));
         } else {
             self.unexercised.push(check);
         }

@@ -11,8 +11,10 @@
 //! - `minority`: which faults leave a healthy majority of the servers.
 //! - [`growth`]: the check for leaks in a soak run.
 //! - `harness`: which of its own checks the harness has run.
+//! - [`counters`]: the labels of the coverage counters.
 //! - `table`: the list of all checks and rules.
 
+pub mod counters;
 pub mod growth;
 mod harness;
 pub mod kube;
@@ -125,8 +127,8 @@ pub struct Outcome {
     /// The name of the check.
     pub check: &'static str,
     pub verdict: Verdict,
-    /// How often the check observed each kind of situation. The keys appear in reports, including
-    /// `report.json`.
+    /// How often the check observed each kind of situation. The keys appear in JSON output.
+    /// Other output uses [`counters::label`].
     pub counts: BTreeMap<&'static str, u64>,
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::Args;
 
-use crate::check::{Outcome, Verdict, run_checks};
+use crate::check::{Outcome, Verdict, counters, run_checks};
 use crate::history::History;
 use crate::report::data::ReportData;
 use crate::report::files;
@@ -113,7 +113,7 @@ pub fn format_outcomes(outcomes: &[Outcome]) -> String {
         let counts: Vec<String> = outcome
             .counts
             .iter()
-            .map(|(counter, count)| format!("{count} {counter}"))
+            .map(|(key, count)| format!("{count} {}", counters::label(key)))
             .collect();
         let label = match &outcome.verdict {
             Verdict::Pass => "pass",
@@ -197,5 +197,16 @@ mod tests {
             })
             .is_err()
         );
+    }
+
+    #[test]
+    fn counters_are_printed_with_labels_and_serialized_with_keys() {
+        let mut tally = crate::check::Tally::default();
+        tally.add("cuts", 2);
+        tally.add("events", 3);
+        let outcome = tally.finish("K30", &[]);
+        assert_eq!(serde_json::json!(outcome)["counts"]["cuts"], 2);
+        let text = format_outcomes(&[outcome]);
+        assert!(text.ends_with(" 2 disconnects, 3 events\n"), "{text}");
     }
 }

@@ -406,7 +406,7 @@ fn check_row(
                 Verdict::Pass => "pass",
                 Verdict::Fail(_) => "fail",
                 Verdict::Vacuous(missing) => {
-                    row.reason = format!("saw no {}", missing.join(", no "));
+                    row.reason = check::counters::describe_missing(missing);
                     "vacuous"
                 }
             };

@@ -5,13 +5,15 @@ use std::path::Path;
 
 use super::data::{COVERAGE_CHECK, CheckRow, ReportData};
 use super::junit::{Case, Status, Suite};
-use crate::check::{Outcome, run_checks};
+use crate::check::{Outcome, counters, run_checks};
 use crate::history::History;
 
 const HTML_TEMPLATE: &str = include_str!("page.html");
 
 /// The text in the template that is replaced with the report data.
 const DATA_PLACEHOLDER: &str = "/*DATA*/null";
+/// The text in the template that is replaced with [`counters::LABELS`].
+const LABELS_PLACEHOLDER: &str = "/*LABELS*/null";
 
 /// Name of the HTML report in a run's directory.
 pub const HTML_FILE: &str = "report.html";
@@ -52,7 +54,10 @@ pub fn render_html(data: &ReportData) -> String {
         .replace('<', "\\u003c")
         .replace('\u{2028}', "\\u2028")
         .replace('\u{2029}', "\\u2029");
-    HTML_TEMPLATE.replacen(DATA_PLACEHOLDER, &json, 1)
+    let labels = serde_json::json!(counters::LABELS).to_string();
+    HTML_TEMPLATE
+        .replacen(LABELS_PLACEHOLDER, &labels, 1)
+        .replacen(DATA_PLACEHOLDER, &json, 1)
 }
 
 /// Renders the JUnit report. A failed check is a failure, and a vacuous check is skipped. A run
