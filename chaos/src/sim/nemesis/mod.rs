@@ -337,7 +337,10 @@ impl<'a> Nemesis<'a> {
             TraceEvent::Fault,
             1,
             entry.for_ms,
-            format_args!("{:?} for {} ms on {victims:?}", entry.fault, entry.for_ms),
+            format_args!(
+                "{} for {} ms; impaired members: {victims:?}",
+                entry.fault, entry.for_ms
+            ),
         );
         if is_membership_change {
             // A membership change has no fixed duration and ends when it completes.

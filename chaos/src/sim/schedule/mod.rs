@@ -4,11 +4,13 @@
 //! Schedule files are a released format, so the serialized field and variant names must not change.
 //!
 //! - `fault`: the faults and their parameters.
+//! - `display`: describes faults in traces and reports.
 //! - [`workload`]: the names of the Kubernetes workloads that a run can include.
 //! - [`from_plan`]: converts a plan file, which also runs in real-process mode, to a schedule.
 //! - [`scenario`]: situations that random faults almost never produce.
 //! - [`shrink`]: minimizes a failing schedule.
 
+mod display;
 mod fault;
 pub mod from_plan;
 pub mod scenario;
@@ -145,8 +147,7 @@ impl Schedule {
     /// Returns a fault's name for reports.
     pub fn fault_name(&self, entry: &ScheduledFault) -> String {
         let name = entry.part_of.and_then(|n| self.names.get(usize::from(n)));
-        name.cloned()
-            .unwrap_or_else(|| format!("{:?}", entry.fault))
+        name.cloned().unwrap_or_else(|| entry.fault.to_string())
     }
 
     /// Generates the schedule for a seed in which only the store runs.
@@ -535,5 +536,27 @@ mod tests {
             FAULT_KINDS,
             "every kind must be generated: {kinds:?}"
         );
+    }
+
+    #[test]
+    fn generated_faults_have_distinct_names_from_the_catalogue() {
+        let mut faults_by_name = std::collections::BTreeMap::new();
+        for seed in 0..100 {
+            let schedule = Schedule::from_seed(seed, Duration::from_secs(60));
+            for entry in schedule
+                .faults
+                .iter()
+                .filter(|entry| entry.part_of.is_none())
+            {
+                let name = schedule.fault_name(entry);
+                assert_eq!(name.split(' ').next(), Some(entry.fault.name()));
+                assert_eq!(name, name.to_lowercase());
+                assert_eq!(
+                    *faults_by_name.entry(name).or_insert(entry.fault),
+                    entry.fault
+                );
+            }
+        }
+        assert!(faults_by_name.contains_key("crash on the leader"));
     }
 }
