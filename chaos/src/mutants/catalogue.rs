@@ -292,4 +292,14 @@ mod tests {
         assert_eq!(ids.len(), CATALOGUE.len(), "duplicate mutant ID");
         assert!(CATALOGUE.len() >= 30);
     }
+
+    #[test]
+    fn expected_checks_exist() {
+        for mutant in CATALOGUE {
+            for check in mutant.expected_checks {
+                let predicate = crate::check::predicate_of(check);
+                assert!(!predicate.is_empty(), "{}: no check {check}", mutant.id);
+            }
+        }
+    }
 }
