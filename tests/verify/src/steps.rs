@@ -2,12 +2,20 @@
 //!
 //! A step builds the binaries that it runs, so it can run alone, and never tests a stale one.
 
+use std::time::Duration;
+
+/// Timeouts only end steps that hang. Most steps may have to build first, which takes hours on a
+/// slow, busy machine.
+const DEFAULT_TIMEOUT: Duration = Duration::from_hours(6);
+const LONG_TIMEOUT: Duration = Duration::from_hours(12);
+
 /// Commands for one shell, which has read `.ci/lib.sh` and exits at the first error.
 #[derive(Clone, Copy)]
 pub(crate) struct Step {
     pub(crate) name: &'static str,
     pub(crate) commands: &'static [&'static str],
     pub(crate) always_runs: bool,
+    pub(crate) timeout: Duration,
 }
 
 pub(crate) const fn step(name: &'static str, commands: &'static [&'static str]) -> Step {
@@ -15,6 +23,7 @@ pub(crate) const fn step(name: &'static str, commands: &'static [&'static str]) 
         name,
         commands,
         always_runs: false,
+        timeout: DEFAULT_TIMEOUT,
     }
 }
 
@@ -22,6 +31,11 @@ impl Step {
     /// Marks a step whose result depends on more than the commit, so a resumed release repeats it.
     pub(crate) const fn always(mut self) -> Self {
         self.always_runs = true;
+        self
+    }
+
+    const fn long(mut self) -> Self {
+        self.timeout = LONG_TIMEOUT;
         self
     }
 }
@@ -188,7 +202,7 @@ const SLOW_CHECKS: &[Step] = &[
         ROOT,
         "CARGO_TARGET_DIR=$target_dir/mutants \
          cargo run --locked --release --quiet --features mutants -- chaos score --budget 60s",
-    ]),
+    ]).long(),
     step("real-tenants", &[ROOT, OPTIMIZED, "kontiki chaos real --plan tenants"]),
     step("real-devices", &[ROOT, OPTIMIZED, "kontiki chaos real --plan devices"]),
     step("real-dataplane", &[ROOT, OPTIMIZED, "kontiki chaos real --plan dataplane"]),
@@ -200,13 +214,17 @@ const SLOW_CHECKS: &[Step] = &[
         BUILD,
         OPTIMIZED,
         "tests/verify/host/run",
-    ]),
+    ]).long(),
     step("fault-matrix", &[
         ROOT,
         OPTIMIZED,
         r#"kontiki chaos matrix --resume --out "${ARTIFACTS%/*}/fault-matrix""#,
-    ]),
-    step("soak", &[ROOT, OPTIMIZED, "kontiki chaos real --plan soak --out target/chaos-soak"]),
+    ]).long(),
+    step("soak", &[
+        ROOT,
+        OPTIMIZED,
+        "kontiki chaos real --plan soak --out target/chaos-soak",
+    ]).long(),
 ];
 
 #[rustfmt::skip]
@@ -214,11 +232,11 @@ const ARTIFACTS: &[Step] = &[
     step("binary-x86_64", &[
         "binary=$(.ci/release/compile x86_64 dist)",
         r#".ci/release/archive "$ARTIFACTS" x86_64 "$binary""#,
-    ]),
+    ]).long(),
     step("binary-aarch64", &[
         "binary=$(.ci/release/compile aarch64 dist)",
         r#".ci/release/archive "$ARTIFACTS" aarch64 "$binary""#,
-    ]),
+    ]).long(),
     step("packages-x86_64", &[r#".ci/release/packages "$ARTIFACTS" x86_64"#]),
     step("packages-aarch64", &[r#".ci/release/packages "$ARTIFACTS" aarch64"#]),
     step("clients", &[r#".ci/release/clients "$ARTIFACTS""#]),

@@ -1,5 +1,7 @@
 //! Runs steps in order until one fails, and summarizes their outcomes.
 
+mod timeout;
+
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
@@ -22,6 +24,7 @@ enum Status {
     Passed,
     Skipped,
     Failed,
+    TimedOut,
 }
 
 #[derive(Default)]
@@ -34,7 +37,7 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     pub(crate) fn is_failure(&self) -> bool {
-        self.status == Status::Failed
+        matches!(self.status, Status::Failed | Status::TimedOut)
     }
 }
 
@@ -96,14 +99,14 @@ impl Runner {
         let log_path = self.target_dir.join("skipped-tests.tsv");
         fs::write(&log_path, "")?;
         let start = Instant::now();
-        let exit = self
-            .shell(step)
-            .env(kontiki_skip::LOG_VARIABLE, &log_path)
-            .status()?;
+        let mut shell = self.shell(step);
+        shell.env(kontiki_skip::LOG_VARIABLE, &log_path);
+        let exit = timeout::run(&mut shell, step)?;
         let skip_log = fs::read_to_string(log_path)?;
-        let status = match exit.code() {
+        let status = match exit.and_then(|exit| exit.code()) {
             Some(0) => Status::Passed,
             Some(EXIT_SKIPPED) if !skip_log.is_empty() => Status::Skipped,
+            _ if exit.is_none() => Status::TimedOut,
             _ => Status::Failed,
         };
         Ok(Outcome {
@@ -154,6 +157,7 @@ pub(crate) fn summary(steps: &[Step], outcomes: &[Outcome]) -> String {
             Status::PassedEarlier => "passed earlier".to_owned(),
             Status::Passed => format!("passed in {seconds} s"),
             Status::Failed => format!("FAILED after {seconds} s"),
+            Status::TimedOut => format!("TIMED OUT after {seconds} s"),
             Status::Skipped => {
                 let reasons = skip_log.lines().filter_map(|line| line.split('\t').nth(1));
                 format!("SKIPPED: {}", Vec::from_iter(reasons).join("; "))

@@ -101,3 +101,17 @@ fn release_refuses_a_tree_that_differs_from_its_commit() {
     assert!(error(&["touch stray"]).ends_with("?? stray"));
     assert!(error(&["rm stray"]).ends_with("?? stray"));
 }
+
+#[test]
+fn step_that_times_out_fails_and_leaves_no_process() {
+    let Some(repo) = Repo::new() else { return };
+    // An orphan in another session holds the lock for as long as it lives.
+    let mut hangs = step(
+        "hangs",
+        &["setsid --fork flock target/lock sleep 300", "sleep 300"],
+    );
+    hangs.timeout = std::time::Duration::from_secs(1);
+    let text = repo.release(&[hangs, step("b", &["true"])], &[]).unwrap();
+    assert_eq!(text, "hangs TIMED OUT after s b not run");
+    repo.sh("flock --timeout 60 target/lock true");
+}
