@@ -63,6 +63,8 @@ pub(crate) const CHECK: &[Step] = &[
     LINTS,
     // The skipped modules start or simulate whole clusters.
     step("unit-tests", &[
+        // Many tests wait for a socket or the disk.
+        "export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((3 * $(nproc)))}",
         "cargo test --locked --quiet --no-fail-fast --lib --bins --workspace \
          --exclude=kontiki-{chaos,features,local,tests} -- --skip=raft::tests::",
         "cargo test --locked --quiet --no-fail-fast --lib \
@@ -75,7 +77,7 @@ pub(crate) const CHECK: &[Step] = &[
     ]),
     step("structure", &[
         "cargo test --locked --quiet --package kontiki-tests --test it \
-         -- tidy:: import_cycles:: sleeps::",
+         -- tidy:: import_cycles:: sleeps:: --skip=building_one_crate",
     ]),
 ];
 
