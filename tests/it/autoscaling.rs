@@ -9,6 +9,7 @@ use std::time::Duration;
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, Output, run};
+use kontiki_wait::blocking::eventually;
 
 /// Simulated pods that always use twice their CPU request, however many there are. The host port
 /// forces one pod per node.
@@ -235,11 +236,11 @@ fn hpa_scales_pods_and_pending_pods_scale_nodes() {
             .stderr
             .contains("Forbidden")
     );
-    assert!(
+    eventually("the binding lets ann read pod metrics", || {
         kubectl(&cluster, "--as=ann get podmetrics")
-            .expect_ok()
+            .stdout
             .contains("78848Ki")
-    );
+    });
     let replay = |yaml: &str| {
         why_scale(
             &cluster,

@@ -182,15 +182,13 @@ fn failing_commands_report_cause_and_exit_code() {
 /// Simulates `kontiki chaos list | head -1`.
 #[test]
 fn broken_pipe_exits_silently() {
-    let piped = std::process::Stdio::piped;
-    let mut child = Command::new(kontiki_binary())
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let output = Command::new(kontiki_binary())
         .args(["chaos", "list"])
-        .stdout(piped())
-        .stderr(piped())
-        .spawn()
+        .stdout(writer)
+        .output()
         .unwrap();
-    drop(child.stdout.take());
-    let output = child.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.code() == Some(141) && stderr.is_empty(),

@@ -11,7 +11,7 @@ use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, run};
 use kontiki_wait::TIMEOUT;
-use kontiki_wait::blocking::eventually;
+use kontiki_wait::blocking::{eventually, until_ok};
 
 use crate::undo::{apply, create_widget, kubectl};
 
@@ -56,10 +56,13 @@ fn check_timeline_shows_failures(cluster: &Cluster, browser: &Browser) {
         {duration: 1s, schedule: [{fault: pod-delete, where: {pods: {selector: app=web}}}]}}";
     apply(cluster, "default", experiment);
     browser.wait_for_text("#Changes", "finished a run");
-    let status = cluster.kontiki(&["status", "--json"]).stdout;
-    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
-    let leader = (0..3).find(|n| status["members"][n]["role"] == "leader");
-    signal(&cluster.server(leader.unwrap()), "-KILL");
+    let leader = until_ok("a server leads", || {
+        let output = cluster.kontiki(&["status", "--json"]);
+        let status: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+        let leader = (0..3_usize).find(|n| status["members"][n]["role"] == "leader");
+        leader.ok_or(output)
+    });
+    signal(&cluster.server(leader), "-KILL");
     let changes = browser.wait_for_text("#Changes", "became leader in term");
     for expected in ["became unreachable", "created by kontiki-admin"] {
         assert!(changes.contains(expected), "{expected}: {changes}");

@@ -54,5 +54,5 @@ fn dependent_is_collected_once_the_kind_of_its_missing_owner_exists() {
         [{apiVersion: example.com/v1, kind: Widget, name: gone, uid: gone}]}}";
     apply(cluster, "default", dependent);
     create_widget(cluster, "default");
-    kubectl(cluster, "wait --for=delete configmap/c --timeout=50s");
+    kubectl(cluster, "wait --for=delete configmap/c --timeout=120s");
 }

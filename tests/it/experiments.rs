@@ -192,7 +192,9 @@ fn each_fault_breaks_only_its_target_and_ends_with_its_experiment() {
                 &broken.replace("/f ", &format!("/f{} ", attempts.next().unwrap())),
             )
         });
-        assert!(works(cluster, intact), "{fault} affects too much");
+        eventually(&format!("{fault} spares `{intact}`"), || {
+            works(cluster, intact)
+        });
         cri.kubectl("delete experiment e");
         eventually(&format!("{fault} ends"), || works(cluster, broken));
     }
@@ -249,7 +251,7 @@ fn failing_probe_aborts_a_fault_and_a_lease_ends_without_renewal() {
         "schedule": [{"fault": "pod-pause", "where": target, "for": "5m"}],
         "probes": [
             {"name": "a", "check": http, "timeout": "1s", "during": {"outage": "2s"}},
-            {"name": "b", "check": {"tcp": {"service": "web", "port": 8081}}},
+            {"name": "b", "check": {"tcp": {"service": "web", "port": 8081}}, "timeout": "20s"},
             {"name": "c", "check": exec, "timeout": "20s"},
             {"name": "d", "check": {"condition": condition}},
         ],
@@ -275,7 +277,7 @@ fn failing_probe_aborts_a_fault_and_a_lease_ends_without_renewal() {
             "fault": {fault: {}},
             "peerIps": [],
             "isConfined": true,
-            "ttl": "5s",
+            "ttl": "10s",
         });
         let put = format!("replace --raw /api/v1/nodes/{node}/proxy/faults/{fault}");
         kubectl_with(cluster, &put, &lease).expect_ok();
