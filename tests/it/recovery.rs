@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kontiki_tests::machine::Machine;
 use kontiki_tests::run::have;
-use kontiki_wait::blocking::{let_time_pass, until_ok};
+use kontiki_wait::blocking::{eventually, let_time_pass, until_ok};
 
 use crate::machines::{SERVER_PKI, assert_fails_with, check_deployment, join_commands};
 
@@ -367,17 +367,18 @@ fn removed_server_and_node_are_refused_and_can_join_again() {
 
     c3.kill();
     c1.run("kontiki machine remove c3").expect_ok();
-    assert_fails_with(c3.run(&api), "You must be logged in");
-    assert!(!c3.run(&store).success);
-    w1.wait_for_output("ls var/lib/kontiki/agent/pki", "revoked-keys");
-    assert!(!c3.run(&kubelet).success);
+    // The keys are revoked one by one, and each machine polls for them.
+    c3.wait_for_output(&api, "You must be logged in");
+    eventually("the store refuses c3", || !c3.run(&store).success);
+    eventually("the node refuses c3", || !c3.run(&kubelet).success);
+    w1.run(&format!("ls {pki}/revoked-keys")).expect_ok();
     c1.run(&kubelet).expect_ok();
     // The peer port still tells the server why it is refused.
     c3.start();
     c3.wait_for_output("cat log", "this member has been removed from the cluster");
 
     let removed = c1.run("kontiki machine remove w1").expect_ok();
-    assert_fails_with(w1.run(&as_node), "You must be logged in");
+    w1.wait_for_output(&as_node, "You must be logged in");
     assert_fails_with(c1.run("kubectl get node w1"), "NotFound");
 
     w1.install(&agent).expect_ok();
