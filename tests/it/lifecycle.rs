@@ -77,6 +77,9 @@ fn pod_resize_restart_and_termination_match_kubelet() {
     wait_for_cpu_quota(&cluster, "own", "30000");
     cluster.kubectl(r#"patch pod own --subresource resize -p {"spec":{"containers":[{"name":"c","resources":{"limits":{"cpu":"350m"}}}]}}"#);
     wait_for_cpu_quota(&cluster, "own", "35000");
+    eventually("the status reports the restart", || {
+        restart_count("own", "containerStatuses") != "0"
+    });
     assert_eq!(restart_count("own", "containerStatuses"), "1");
 
     cluster.wait_for_output("exec shared -- /demo env", "LIMIT=64");

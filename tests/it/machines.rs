@@ -94,6 +94,11 @@ fn five_machine_cluster_survives_loss_of_first_server() {
             && !status.stdout.contains("certificate of"),
         "{status:?}"
     );
+    // A node is Ready before its not-ready taint is removed.
+    laptop.wait_for_output(
+        "kubectl get nodes -o jsonpath=<{.items[*].spec.taints[*].key}>",
+        "<>",
+    );
     check_deployment(&laptop, "web");
     let pods = laptop.run("kubectl get pods -o wide").expect_ok();
     assert!(pods.contains(" w1 ") && pods.contains(" w2 "), "{pods}");
@@ -504,9 +509,8 @@ fn format_upgrade_waits_for_all_members_and_blocks_older_binaries() {
         "has format 2",
     );
 
-    // Raise the format as a newer version would.
-    c1.run(&format!("etcdctl {store_flags} put /kontiki/format 3"))
-        .expect_ok();
+    // Raise the format as a newer version would. The server may exit before it responds.
+    c1.run(&format!("etcdctl {store_flags} put /kontiki/format 3"));
     c1.wait_for_output("cat log", "has format 3");
     c1.kill();
     assert_fails_with(

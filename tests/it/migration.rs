@@ -412,5 +412,8 @@ fn status_names_undecodable_objects_and_nodes_that_joined_after_the_snapshot() {
     restored.wait_for_output("kubectl get deployments", "StorageReadError");
     etcdctl(&restored, &format!("del {key}"));
     restored.wait_for_output("kubectl get deployments", "No resources found");
-    assert!(!restored.run("kontiki status").stdout.contains("decoded"));
+    eventually("the status no longer names the object", || {
+        let status = restored.run("kontiki status").stdout;
+        !status.is_empty() && !status.contains("decoded")
+    });
 }

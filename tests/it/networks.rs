@@ -10,7 +10,7 @@ use std::process::Command;
 use kontiki_tests::ports::free_ports;
 use kontiki_tests::{Output, run};
 use kontiki_wait::TIMEOUT;
-use kontiki_wait::blocking::eventually;
+use kontiki_wait::blocking::{eventually, until_ok};
 
 use crate::containers::CriCluster;
 
@@ -155,8 +155,11 @@ fn dual_stack_cluster_over_vxlan_restores_its_rules() {
         wait_until_reachable(&cluster, ip, false);
     }
     let tables = || on_node(&cluster, 1, "nft list tables | grep kontiki | sort").stdout;
-    let before = tables();
-    assert_eq!(before.lines().count(), 7, "{before}");
+    // A request can also time out before the policy is installed.
+    let before = until_ok("the node has all its tables", || match tables() {
+        all if all.lines().count() == 7 => Ok(all),
+        some => Err(some),
+    });
     on_node(
         &cluster,
         1,

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -98,6 +99,10 @@ impl DevicePlugin for TestDevicePlugin {
 
 /// Starts and registers the plugin. It runs until the returned runtime is dropped.
 fn start_device_plugin(dir: &Path) -> tokio::runtime::Runtime {
+    // An agent that starts removes the plugins' sockets before it listens.
+    eventually("the agent accepts registrations", || {
+        UnixStream::connect(dir.join("kubelet.sock")).is_ok()
+    });
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let incoming = tokio_stream::wrappers::UnixListenerStream::new(
