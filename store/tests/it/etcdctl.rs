@@ -34,6 +34,8 @@ impl Etcdctl {
             .env("ETCDCTL_API", "3")
             .arg("--endpoints")
             .arg(format!("http://{}", self.endpoint))
+            // The dial timeout, 2 s by default, also covers the password check.
+            .args(["--dial-timeout=30s", "--command-timeout=30s"])
             .args(args.split(' '));
         command
     }

@@ -500,9 +500,10 @@ async fn check_compaction(server: &ApiServer) {
 /// Checks that all keys of a lease expire in one revision. Kubernetes attaches Events to leases
 /// that are never kept alive.
 async fn check_leases(server: &ApiServer) {
-    let lease = server.grant_lease(2).await;
     let list = server.list_page("/registry/pods/", 1, 0).await.unwrap();
     let mut watch = server.watch(list.header.unwrap().revision + 1).await;
+    // The lease must outlast the three writes, even if the process stalls.
+    let lease = server.grant_lease(8).await;
     for n in 0..3 {
         let key = format!("/registry/pods/leased/{n}");
         assert!(matches!(

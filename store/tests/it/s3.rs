@@ -33,8 +33,8 @@ pub(crate) struct S3Server {
     /// The method and query of every request, followed by ` summed` if the request had a checksum
     /// header.
     requests: Arc<Mutex<Vec<String>>>,
-    /// While this is true, requests that upload part 2 are blocked.
-    stall_second_part: watch::Sender<bool>,
+    /// Requests that contain this pattern never get a response.
+    stall: watch::Sender<Option<&'static str>>,
 }
 
 impl S3Server {
@@ -48,7 +48,7 @@ impl S3Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let logged = Arc::new(Mutex::new(Vec::new()));
-        let (stall_second_part, stalled) = watch::channel(false);
+        let (stall, stalled) = watch::channel(None::<&str>);
         let request_log = logged.clone();
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
@@ -69,12 +69,11 @@ impl S3Server {
                             request.uri().query().unwrap_or_default()
                         );
                         let service = service.clone();
-                        let mut stalled = stalled.clone();
-                        let is_second_part = logged.contains("partNumber=2&");
+                        let is_stalled = stalled.borrow().is_some_and(|text| logged.contains(text));
                         request_log.lock().push(logged);
                         async move {
-                            if is_second_part {
-                                drop(stalled.wait_for(|stalled| !stalled).await);
+                            if is_stalled {
+                                pending::<()>().await;
                             }
                             hyper::service::Service::call(&service, request).await
                         }
@@ -91,7 +90,7 @@ impl S3Server {
             dir,
             addr,
             requests: logged,
-            stall_second_part,
+            stall,
         }
     }
 
@@ -263,7 +262,7 @@ async fn aborted_upload_leaves_bucket_unchanged() {
     let object = server.location("s3://backups/it.db");
 
     // The operator cancels the save once the first part has been uploaded.
-    server.stall_second_part.send_replace(true);
+    server.stall.send_replace(Some("partNumber=2&"));
     let remote = RemoteStore {
         endpoints: vec![format!("http://{}", endpoint(&store))],
         ..RemoteStore::default()
@@ -272,14 +271,15 @@ async fn aborted_upload_leaves_bucket_unchanged() {
         server.files().iter().any(|file| file.ends_with("part-1"))
     });
     let result = save(&remote, &object, &SystemEnv::new(), &|_| (), pin!(stop)).await;
-    server.stall_second_part.send_replace(false);
     assert!(matches!(result, Err(SnapshotError::Stopped)), "{result:?}");
     assert_eq!(
         (server.count_requests("DELETE uploadId="), server.files()),
         (1, vec!["backups/it.db".to_owned()])
     );
 
-    // The data is corrupted in transit, so it no longer matches the member's hash.
+    // The data is corrupted in transit, so it no longer matches the member's hash. The parts are
+    // stalled, because S3 can keep a part that it is still writing when the upload is aborted.
+    server.stall.send_replace(Some("partNumber="));
     let error = save_to(&start_corrupting_proxy(endpoint(&store)).await, &object)
         .await
         .unwrap_err()
