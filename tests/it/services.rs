@@ -8,7 +8,7 @@ use std::process::Command;
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, run};
 use kontiki_wait::TIMEOUT;
-use kontiki_wait::blocking::until_ok;
+use kontiki_wait::blocking::{eventually, until_ok};
 
 /// The number of requests that each of the two callers sends, 20 ms apart.
 const REQUESTS_PER_CALLER: &str = "400";
@@ -101,6 +101,9 @@ fn service_stays_reachable_during_rollout_and_leader_failover() {
         .kubectl(&["rollout", "restart", "deploy/web"])
         .expect_ok();
     kill_leader(&cluster);
+    eventually("the API responds again", || {
+        cluster.kubectl(&["get", "deploy/web"]).success
+    });
     cluster
         .kubectl(&["rollout", "status", "deploy/web", "--timeout=120s"])
         .expect_ok();

@@ -10,6 +10,7 @@ use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, run};
 use kontiki_wait::TIMEOUT;
+use kontiki_wait::blocking::eventually;
 
 pub(crate) const ALERTS: &str = include_str!("../../src/server/src/status/alerts.yaml");
 const DASHBOARD: &str = include_str!("../../src/server/src/status/dashboard.json");
@@ -154,6 +155,9 @@ fn status_reports_problems_with_one_of_three_servers_up() {
         return;
     }
     let cluster = Cluster::start(3, 1);
+    eventually("the default ServiceAccount exists", || {
+        cluster.kubectl(&["get", "serviceaccount/default"]).success
+    });
     cluster
         .kubectl(&["run", "web", "--image=kontiki.dev/demo:1"])
         .expect_ok();

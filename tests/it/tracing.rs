@@ -151,6 +151,24 @@ async fn put_key(cluster: &Cluster, server: usize, parent: TraceContext) {
         .expect("the put should succeed");
 }
 
+/// Makes a linearizable read on each member, because a write waits only for a quorum.
+async fn wait_until_all_have_applied(cluster: &Cluster) {
+    for member in 0..3 {
+        let url = format!("http://127.0.0.1:{}", cluster.server(member)["client"]);
+        let mut client = etcd::kv_client::KvClient::connect(url)
+            .await
+            .expect("the member should accept a connection");
+        let request = etcd::RangeRequest {
+            key: "it/traced".into(),
+            ..Default::default()
+        };
+        client
+            .range(request)
+            .await
+            .expect("the read should succeed");
+    }
+}
+
 /// Describes what is missing from the trace of one write. The list is empty if the trace is
 /// complete.
 fn missing_spans(
@@ -344,6 +362,7 @@ fn trace_follows_write_across_all_members() {
     let unsampled = TraceContext::new([0xa3; 16], [0xa3; 8], 0).expect("ids are not zero");
     runtime.block_on(create_config_map(&cluster, follower, "untraced", unsampled));
     runtime.block_on(create_config_map(&cluster, follower, "last", parent(0xa4)));
+    runtime.block_on(wait_until_all_have_applied(&cluster));
     cluster.kontiki(&["down"]).expect_ok();
     wait_for_complete_trace(
         &collector,

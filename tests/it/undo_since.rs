@@ -4,6 +4,7 @@
 
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
+use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 
 use crate::machines::assert_fails_with;
@@ -24,6 +25,11 @@ fn start() -> Option<(Cluster, String)> {
         &cluster,
         "create clusterrolebinding edit --clusterrole=edit --user=ann --user=bob",
     );
+    // A controller aggregates the rules of `edit`.
+    eventually("the users may edit", || {
+        let can_patch = ["auth", "can-i", "patch", "configmaps", "--as=ann"];
+        cluster.kubectl(&can_patch).success
+    });
     apply(
         &cluster,
         "shop",

@@ -216,7 +216,12 @@ async fn plugin_supplies_a_client_certificate(fixture: &Fixture) {
 async fn deadline_names_the_connection_error(fixture: &Fixture) {
     let api = config_maps(fixture, "misnamed").await;
     let api = api.with_timeout(Duration::from_secs(3));
-    let error = status(api.list(&Selection::default()).await);
-    assert_eq!(error.code, Code::DeadlineExceeded);
-    assert!(error.message.contains("wrong.example"), "{error}");
+    // If the server stalls, the deadline passes before the first handshake has failed.
+    kontiki_wait::until_ok("the error names the server", async || {
+        let error = status(api.list(&Selection::default()).await);
+        assert_eq!(error.code, Code::DeadlineExceeded);
+        let has_name = error.message.contains("wrong.example");
+        has_name.then_some(()).ok_or(error.message)
+    })
+    .await;
 }
