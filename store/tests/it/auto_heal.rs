@@ -16,8 +16,7 @@ use kontiki_store::config::StoreConfig;
 use kontiki_store::election_report::merge_observations;
 use kontiki_store::raft::RaftStatus;
 use kontiki_store::server::StoreHandle;
-use kontiki_wait::TIMEOUT;
-use kontiki_wait::let_time_pass;
+use kontiki_wait::{TIMEOUT, let_time_pass, until_ok};
 use pb::cluster_client::ClusterClient;
 
 use super::cluster::{connect, wait_for_leader};
@@ -93,23 +92,21 @@ async fn wait_for_status(
     );
 }
 
+/// Retries, because a write fails if the leader changes.
 async fn put(store: &StoreHandle, key: &str) {
     let put = PutReq {
         key: key.to_owned().into(),
         value: "v".into(),
         ..PutReq::default()
     };
-    store
-        .kv()
-        .txn(
-            Txn {
-                success: vec![Op::Put(put)],
-                ..Txn::default()
-            },
-            None,
-        )
-        .await
-        .unwrap();
+    until_ok("the cluster accepts a write", async || {
+        let txn = Txn {
+            success: vec![Op::Put(put.clone())],
+            ..Txn::default()
+        };
+        store.kv().txn(txn, None).await
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,9 +147,9 @@ async fn learner_replaces_lost_voter_once_and_only_with_quorum() {
     let lost = (leader_index + 2) % 3;
     let mut initial_members: Vec<Option<StoreHandle>> =
         initial_members.into_iter().map(Some).collect();
-    for n in [lost, returning] {
-        initial_members[n].take().unwrap().shutdown().await;
-    }
+    // Both stop at once. Otherwise, the first could be replaced during a slow shutdown.
+    let [first, second] = [lost, returning].map(|n| initial_members[n].take().unwrap());
+    tokio::join!(first.shutdown(), second.shutdown());
     let_time_pass(AUTO_HEAL_TIMEOUT * 2).await;
     let surviving_store = initial_members[survivor].as_ref().unwrap();
     assert_eq!(
@@ -182,11 +179,17 @@ async fn learner_replaces_lost_voter_once_and_only_with_quorum() {
         healed_voters,
         "only one replacement may happen"
     );
-    let observations = LeadershipClient::new(connect(surviving_store).await)
-        .observations(ObservationsRequest { everyone: true })
-        .await
-        .unwrap();
-    let observations = observations.into_inner();
+    let mut leadership = LeadershipClient::new(connect(surviving_store).await);
+    let observations = until_ok("every member reports its observations", async || {
+        let request = ObservationsRequest { everyone: true };
+        let response = leadership.observations(request).await.unwrap().into_inner();
+        if response.members.len() == 3 {
+            Ok(response)
+        } else {
+            Err(response.silent)
+        }
+    })
+    .await;
     let replacements = merge_observations(&observations.members, &observations.silent).replacements;
     assert_eq!(replacements.len(), 1, "{replacements:#?}");
     assert_eq!(replacements[0].learner.name, "m3");

@@ -37,6 +37,7 @@ fn ignore_progress(_: Progress) {}
 fn etcdctl(args: &[&str]) -> String {
     let output = Command::new("/usr/bin/etcdctl")
         .env("ETCDCTL_API", "3")
+        .args(["--dial-timeout=60s", "--command-timeout=60s"])
         .args(args)
         .output()
         .unwrap();
