@@ -42,12 +42,12 @@ subjects: [{kind: ServiceAccount, name: default}]
 
 const PLAN: &str = "
 name: web
-duration: 12s
+duration: 13s
 topology: {servers: 1, nodes: 1}
 manifests: [web.yaml]
 schedule:
 - {when: {at: 1s}, where: any-node, fault: agent-crash, for: 1s}
-- {when: {at: 6s}, where: {pods: {selector: app=web}}, fault: pod-pause, for: 4s}
+- {when: {at: 6s}, where: {pods: {selector: app=web}}, fault: pod-pause, for: 6s}
 probes:
 - {name: serves, check: {http: {service: web, port: 8080}}, timeout: 2s, every: 500ms}
 - {name: listed, check: {command: [kubectl, get, pod, web]}, final: true}

@@ -13,6 +13,7 @@ use kontiki_proto::api::{self};
 use kontiki_tests::Cluster;
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::{Output, have, run};
+use kontiki_wait::until_ok;
 use tokio_stream::StreamExt as _;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Status, Streaming};
@@ -330,7 +331,10 @@ fn server_without_quorum_ends_only_the_calls_that_can_fail_over() {
         let invalid = resources.create(with_failover(create("a"), "yes")).await;
         assert_eq!(invalid.unwrap_err().code(), Code::InvalidArgument);
         let mut patient = resources.watch(watch.clone()).await.unwrap().into_inner();
-        let impatient = resources.watch(with_failover(watch, "true")).await.unwrap();
+        let impatient = until_ok("the server has a leader", async || {
+            resources.watch(with_failover(watch.clone(), "true")).await
+        })
+        .await;
 
         let frozen = [1, 2].map(|index| Frozen::new(&cluster, index));
         let error = resources.create(with_failover(create("a"), "true")).await;

@@ -312,6 +312,8 @@ fn trace_follows_write_across_all_members() {
     }
 
     if have("curl") {
+        // The leader can change while the test waits for a trace.
+        let (leader, follower) = runtime.block_on(leader_and_follower(&cluster));
         create_by_rest(&cluster, follower, "by-rest", parent(0xa5));
         let trace = wait_for_complete_trace(
             &collector,
@@ -339,6 +341,7 @@ fn trace_follows_write_across_all_members() {
         }
     }
 
+    let (leader, follower) = runtime.block_on(leader_and_follower(&cluster));
     runtime.block_on(put_key(&cluster, follower, parent(0xa2)));
     let trace = wait_for_complete_trace(
         &collector,
@@ -361,6 +364,7 @@ fn trace_follows_write_across_all_members() {
     // down.
     let unsampled = TraceContext::new([0xa3; 16], [0xa3; 8], 0).expect("ids are not zero");
     runtime.block_on(create_config_map(&cluster, follower, "untraced", unsampled));
+    let (leader, follower) = runtime.block_on(leader_and_follower(&cluster));
     runtime.block_on(create_config_map(&cluster, follower, "last", parent(0xa4)));
     runtime.block_on(wait_until_all_have_applied(&cluster));
     cluster.kontiki(&["down"]).expect_ok();

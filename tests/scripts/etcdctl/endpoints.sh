@@ -16,7 +16,7 @@ e endpoint status -w fields
 [ "$(members)" != 3 ] || unordered e endpoint status --cluster
 at NOBODY endpoint status
 unordered at ALL endpoint hashkv
-echo "different hashes: $(etcdctl --endpoints="$ALL" endpoint hashkv | awk '{ print $2 }' | sort -u | wc -l)"
+echo "different hashes: $(etcdctl $TIMEOUTS --endpoints="$ALL" endpoint hashkv | awk '{ print $2 }' | sort -u | wc -l)"
 e endpoint hashkv --rev=99
 e endpoint hashkv -w json
 e alarm list

@@ -1,5 +1,5 @@
 # Leadership goes where it is told to go.
-id() { etcdctl --endpoints="$1" endpoint status -w json | sed 's/.*"member_id":\([0-9]*\).*/\1/' | xargs printf '%x'; }
+id() { etcdctl $TIMEOUTS --endpoints="$1" endpoint status -w json | sed 's/.*"member_id":\([0-9]*\).*/\1/' | xargs printf '%x'; }
 follower=$(id "$FOLLOWER"); leader=$(id "$LEADER")
 e move-leader "$follower"
 at ALL move-leader 1234

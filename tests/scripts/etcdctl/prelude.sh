@@ -3,9 +3,11 @@
 set -u
 export ETCDCTL_API=3 LC_ALL=C
 NOBODY=127.0.0.1:1
+# The defaults are too short for a slow machine. The dial timeout, 2 s by default, also covers the password check.
+TIMEOUTS='--dial-timeout=20s --command-timeout=20s'
 
 # Runs etcdctl without printing the command.
-ctl() { etcdctl --endpoints="$FOLLOWER" "$@"; }
+ctl() { etcdctl $TIMEOUTS --endpoints="$FOLLOWER" "$@"; }
 
 # Prints an etcdctl command line.
 say() { printf '$ etcdctl'; printf ' %q' "$@"; }
@@ -15,9 +17,11 @@ e() { say "$@"; echo; ctl "$@" 2>&1 || echo "[exit $?]"; }
 
 # Like `e`, against the endpoints in the named variable.
 at() {
-    local to=$1; shift
+    local to=$1 timeouts=$TIMEOUTS; shift
+    # A request to NOBODY lasts until its timeout.
+    [ "$to" != NOBODY ] || timeouts=
     say "--endpoints=$to" "$@"; echo
-    etcdctl --endpoints="${!to}" "$@" 2>&1 || echo "[exit $?]"
+    etcdctl $timeouts --endpoints="${!to}" "$@" 2>&1 || echo "[exit $?]"
 }
 
 # Like `e`, with standard input, which is printed too.
@@ -41,7 +45,7 @@ BACKGROUND_PIDS=
 background() {
     local file=$1; shift
     : > "$file"
-    etcdctl --endpoints="$FOLLOWER" "$@" > "$file" 2>&1 <&0 &
+    etcdctl $TIMEOUTS --endpoints="$FOLLOWER" "$@" > "$file" 2>&1 <&0 &
     BACKGROUND_PIDS="$BACKGROUND_PIDS $!"; disown $!
 }
 
