@@ -5,8 +5,8 @@ use std::time::Duration;
 use http::Method;
 use kontiki_apiserver::{ApiConfig, HistorySettings, SecurityConfig, SecuritySettings};
 use kontiki_base::KeyRange;
-use kontiki_base::kv::{DeleteReq, KeyValue, Kv as _, Op, RangeReq, Txn};
-use kontiki_mvcc::LocalKv;
+use kontiki_base::kv::{DeleteReq, KeyValue, Kv as _, Op, PutReq, RangeReq, Txn};
+use kontiki_mvcc::{Command, LocalKv};
 use kontiki_proto::api;
 use kontiki_proto::api::history_client::HistoryClient;
 use kontiki_proto::api::list_changes_response::Item;
@@ -47,8 +47,20 @@ async fn stored(kv: &LocalKv, prefix: &str) -> Vec<KeyValue> {
     kv.range(RangeReq::new(range)).await.unwrap().kvs
 }
 
+/// Writes a key that has no history, so that the recorder's stored position is behind the store.
+fn advance_revision(kv: &LocalKv) {
+    let put = PutReq {
+        key: "/marker".into(),
+        value: "x".into(),
+        ..PutReq::default()
+    };
+    kv.apply(&Command::Put(put)).unwrap().reply.unwrap();
+}
+
 /// Waits until the leader has stored all changes so far.
 async fn wait_for_batch(kv: &LocalKv) {
+    // A recorder that has just stored the last change would write nothing more.
+    advance_revision(kv);
     let revision = kv.revisions().revision;
     eventually("the recorder stores a batch", async || {
         let state = stored(kv, "state").await;
@@ -306,8 +318,9 @@ async fn status_updates_are_dropped_before_other_changes() {
         .await;
     let created = now().await;
     let mut random = 1_u64;
-    for _ in 0..10 {
-        let digits = (0..5_000).map(|_| {
+    // Each update exceeds the limit even when compressed, because it can be alone in its batch.
+    for _ in 0..2 {
+        let digits = (0..30_000).map(|_| {
             random = random
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1);
@@ -358,6 +371,8 @@ async fn gap_after_a_compaction_is_reported() {
             .await;
     }
     server.handle.shutdown().await;
+    // The recorder may have stored both changes already.
+    advance_revision(&kv);
     kv.compact(kv.revisions().revision).await.unwrap();
     let server = start(&kv, A_DAY).await;
     let past = format!("{CONFIG_MAPS}?historyAt={before_gap}");
