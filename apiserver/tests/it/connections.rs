@@ -21,6 +21,7 @@ use kontiki_mvcc::LocalKv;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::revocation::client_key_id;
 use kontiki_wait::eventually;
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::json;
@@ -50,11 +51,24 @@ impl Server {
 }
 
 /// An [`Env`] based on the system's, with a wall clock that the test can advance. The test can also
-/// fire timers of 60 seconds or more early.
+/// fire timers of 60 seconds or more early, and stop the monotonic clock.
 pub(crate) struct TestClock {
     system: SystemEnv,
     offset_seconds: AtomicI64,
+    stops_at: Mutex<Option<MonoTime>>,
     pub(crate) long_timers: Arc<Notify>,
+}
+
+impl TestClock {
+    /// Lets the monotonic clock advance by at most `duration`. Timers still fire.
+    pub(crate) fn stop_after(&self, duration: Duration) {
+        let limit = self.now_mono().plus(duration);
+        *self.stops_at.lock() = Some(limit);
+    }
+
+    pub(crate) fn resume(&self) {
+        *self.stops_at.lock() = None;
+    }
 }
 
 impl Env for TestClock {
@@ -77,7 +91,8 @@ impl Env for TestClock {
     }
 
     fn now_mono(&self) -> MonoTime {
-        self.system.now_mono()
+        let now = self.system.now_mono();
+        self.stops_at.lock().map_or(now, |limit| now.min(limit))
     }
 
     fn now_wall(&self) -> WallMs {
@@ -93,6 +108,7 @@ pub(crate) async fn start_with_clock() -> (Server, Arc<TestClock>) {
     let clock = Arc::new(TestClock {
         system: SystemEnv::new(),
         offset_seconds: AtomicI64::new(0),
+        stops_at: Mutex::default(),
         long_timers: Arc::default(),
     });
     let pki = Pki::new();

@@ -13,6 +13,7 @@ use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config, rv};
+use crate::connections::start_with_clock;
 use crate::helpers::assert_rejected;
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";
@@ -111,7 +112,8 @@ async fn concurrent_creates_on_three_servers_stop_exactly_at_the_limit() {
 
 #[tokio::test]
 async fn create_waits_until_a_new_quota_has_a_status() {
-    let server = Arc::new(Server::start().await);
+    let (server, clock) = start_with_clock().await;
+    let server = Arc::new(server);
     let response = server
         .post(
             &format!("{NAMESPACE}/resourcequotas"),
@@ -120,6 +122,8 @@ async fn create_waits_until_a_new_quota_has_a_status() {
         .await;
     assert_eq!(response.0, 201);
     server.activity.wait_until_idle().await;
+    // The create would stop waiting after a second.
+    clock.stop_after(Duration::ZERO);
     let pending_create = {
         let server = server.clone();
         tokio::spawn(async move {
@@ -134,6 +138,7 @@ async fn create_waits_until_a_new_quota_has_a_status() {
     .await;
     initialize_quota_status(&server).await;
     let (code, status) = pending_create.await.unwrap();
+    clock.resume();
     assert_eq!(
         (code, status_message(&status)),
         (

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use kontiki_base::kv::{
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::common::{Pki, Server, config, rv};
+use crate::connections::start_with_clock;
 use crate::helpers::core_resource;
 
 /// A resource whose watch cache is loaded at startup.
@@ -205,7 +207,7 @@ async fn watch_resumes_inside_a_transaction_that_the_cache_has_not_seen() {
 
 #[tokio::test]
 async fn watch_from_a_list_or_a_bookmark_repeats_nothing() {
-    let server = Server::start().await;
+    let (server, clock) = start_with_clock().await;
     for plural in [WARM_RESOURCE, COLD_RESOURCE] {
         transact(
             &server,
@@ -226,10 +228,13 @@ async fn watch_from_a_list_or_a_bookmark_repeats_nothing() {
     .await;
     let query =
         format!("watch=1&resourceVersion={revision}&allowWatchBookmarks=true&timeoutSeconds=3");
+    clock.stop_after(Duration::ZERO);
     let mut watch = server
         .watch(&format!("{}?{query}", collection_path(WARM_RESOURCE)))
         .await;
     assert_eq!(watch.next_event().await.1, "e");
+    // The bookmark is due two seconds before the timeout.
+    clock.stop_after(Duration::from_secs(2));
     let (kind, _, bookmark) = watch.next_event().await;
     assert_eq!(kind, "BOOKMARK");
     assert_eq!(names_after(&server, WARM_RESOURCE, bookmark).await, [""; 0]);

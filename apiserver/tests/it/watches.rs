@@ -1,8 +1,11 @@
 //! Watch requests: initial events, ordering, selectors, bookmarks, and compacted history.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::common::{Server, rv};
+use crate::connections::start_with_clock;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -134,7 +137,8 @@ async fn watch_without_resource_version_sends_initial_events() {
 
 #[tokio::test]
 async fn bookmarks_advance_without_changes_to_the_resource() {
-    let server = Server::start().await;
+    let (server, clock) = start_with_clock().await;
+    clock.stop_after(Duration::ZERO);
     let (_, list) = server.get(CONFIG_MAPS).await;
     let mut watch = server
         .watch(&format!(
@@ -148,7 +152,10 @@ async fn bookmarks_advance_without_changes_to_the_resource() {
             &json!({"metadata": {"name": "elsewhere"}}),
         )
         .await;
+    // The bookmark is due two seconds before the timeout.
+    clock.stop_after(Duration::from_secs(3));
     let (kind, _, revision) = watch.next_event().await;
+    clock.resume();
     assert_eq!(kind, "BOOKMARK");
     assert!(revision >= rv(&other) && rv(&other) > rv(&list));
     while let Some(event) = watch.next().await {
