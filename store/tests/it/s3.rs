@@ -278,7 +278,7 @@ async fn aborted_upload_leaves_bucket_unchanged() {
     );
 
     // The data is corrupted in transit, so it no longer matches the member's hash. The parts are
-    // stalled, because S3 can keep a part that it is still writing when the upload is aborted.
+    // stalled, because a slow machine could still be writing one when the abort stops waiting.
     server.stall.send_replace(Some("partNumber="));
     let error = save_to(&start_corrupting_proxy(endpoint(&store)).await, &object)
         .await

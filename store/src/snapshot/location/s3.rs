@@ -33,6 +33,8 @@ const TARGET_MAX_PARTS: u64 = 5_000;
 /// How long to wait for data from S3. On a slow link, sending the parts in flight takes some of
 /// this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an abort waits for the parts in flight. It is short, because Ctrl-C waits too.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a request is retried after a transient error. The retries take about half a minute in
 /// total.
 const MAX_RETRIES: usize = 8;
@@ -445,7 +447,20 @@ impl Upload {
             .map_err(self.object.request_error("write"))
     }
 
-    pub(super) async fn abort(self) {
+    pub(super) async fn abort(mut self) {
+        // S3 can keep a part that it is still writing when the upload is aborted.
+        let drain = async {
+            while let Err(error) = self.flush().await {
+                tracing::debug!(%error, "a part of an aborted upload failed");
+            }
+        };
+        if tokio::time::timeout(DRAIN_TIMEOUT, drain).await.is_err() {
+            tracing::warn!(
+                object = %self.object,
+                "aborting the multipart upload with parts in flight; a bucket lifecycle rule can \
+                 remove any that remain"
+            );
+        }
         if let Err(error) = self.parts.abort().await {
             let reason = explain(&error);
             tracing::warn!(
@@ -460,7 +475,36 @@ impl Upload {
 
 #[cfg(test)]
 mod tests {
+    use object_store::memory::InMemory;
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn abort_waits_briefly_for_parts_in_flight() {
+        for (part_secs, abort_secs) in [(1, 1), (3600, 2)] {
+            let config = ThrottleConfig {
+                wait_put_per_call: Duration::from_secs(part_secs),
+                ..ThrottleConfig::default()
+            };
+            let store = Arc::new(ThrottledStore::new(InMemory::new(), config));
+            let object = S3Location {
+                store: store.clone(),
+                probe_store: store,
+                bucket: "backups".into(),
+                key: "it.db".into(),
+                is_dir: false,
+            };
+            let mut upload = object.start_upload(0).await.unwrap();
+            upload
+                .write(vec![0_u8; part_bytes(0)].into())
+                .await
+                .unwrap();
+            let start = tokio::time::Instant::now();
+            upload.abort().await;
+            assert_eq!(start.elapsed().as_secs(), abort_secs);
+        }
+    }
 
     #[tokio::test]
     async fn ping_tells_a_web_page_from_an_empty_bucket() {
