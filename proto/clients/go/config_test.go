@@ -57,6 +57,13 @@ func TestTokenFileWinsOverTokenAndPlugin(t *testing.T) {
 	wantEqual(t, loaded.token, "from-file")
 }
 
+type warningCounter struct {
+	Logger
+	count int
+}
+
+func (w *warningCounter) Warn(string, ...any) { w.count++ }
+
 func TestUnreadableTokenFileFallsBackToTheLastToken(t *testing.T) {
 	dir := writeConfig(t, validCluster, "token: inline, tokenFile: token")
 	config, err := LoadConfig(dir+"/config", "")
@@ -70,7 +77,11 @@ func TestUnreadableTokenFileFallsBackToTheLastToken(t *testing.T) {
 	writeFile(t, dir+"/token", "from-file")
 	wantEqual(t, token(), "from-file")
 	wantEqual(t, os.Remove(dir+"/token"), nil)
+	warnings := &warningCounter{Logger: config.Logger}
+	config.Logger = warnings
 	wantEqual(t, token(), "from-file")
+	wantEqual(t, token(), "from-file")
+	wantEqual(t, warnings.count, 1)
 }
 
 func TestPluginGetsItsArgumentsAndSetsTheExpiry(t *testing.T) {

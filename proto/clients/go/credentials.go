@@ -50,7 +50,7 @@ func readCredentials(config *Config) (credentials, error) {
 	if err != nil {
 		return credentials{}, err
 	}
-	token, err := config.user.token()
+	token, err := config.user.token(config.Logger)
 	if err != nil {
 		return credentials{}, err
 	}

@@ -34,6 +34,8 @@ type entry struct {
 	dir        string // where relative paths start
 	fields     map[string]any
 	lastToken  atomic.Pointer[string] // last read from tokenFile
+
+	tokenFileFailing atomic.Bool // so that only the first of consecutive failures is logged
 }
 
 func defaultPaths() ([]string, error) {
@@ -196,18 +198,22 @@ func (e *entry) readFile(field string) ([]byte, error) {
 
 // token returns the contents of a user's tokenFile. As in client-go, if that is unreadable or
 // empty, it returns its previous contents, or else the token field.
-func (e *entry) token() (string, error) {
+func (e *entry) token(logger Logger) (string, error) {
 	content, err := e.readFile("tokenFile")
 	if token := strings.TrimSpace(string(content)); token != "" {
 		e.lastToken.Store(&token)
 	}
+	token := e.text("token")
 	if last := e.lastToken.Load(); last != nil {
-		return *last, nil
+		token = *last
 	}
-	if token := e.text("token"); token != "" {
-		return token, nil
+	if token == "" {
+		return "", err
 	}
-	return "", err
+	if wasFailing := e.tokenFileFailing.Swap(err != nil); err != nil && !wasFailing {
+		logger.Warn("cannot reload the token; using the last one", "error", err)
+	}
+	return token, nil
 }
 
 func (e *entry) pem(field string) ([]byte, error) {

@@ -5,6 +5,7 @@ import binascii
 import dataclasses
 import datetime
 import json
+import logging
 import math
 import os
 import subprocess
@@ -15,6 +16,8 @@ from pathlib import Path
 import yaml
 
 from .errors import ConfigError
+
+log = logging.getLogger(__package__)
 
 # Fields that would change the route, the verification of servers or the client's identity.
 UNSUPPORTED_FIELDS = (
@@ -52,6 +55,7 @@ class _Entry:
     directory: Path
     fields: dict = dataclasses.field(repr=False)
     last_token: str | None = dataclasses.field(default=None, repr=False)
+    token_file_failing: bool = False
 
     def __str__(self):
         return f"{self.kind} {self.name!r} in the kubeconfig"
@@ -70,9 +74,13 @@ class _Entry:
         fallback = self.last_token or self.fields.get("token")
         try:
             self.last_token = (self.read("tokenFile") or b"").decode().strip() or self.last_token
-        except ConfigError:
+            self.token_file_failing = False
+        except ConfigError as error:
             if not fallback:
                 raise
+            if not self.token_file_failing:
+                log.warning("cannot reload the token; using the last one: %s", error)
+            self.token_file_failing = True
         return self.last_token or fallback
 
     def pem(self, field):

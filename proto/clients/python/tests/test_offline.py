@@ -70,7 +70,10 @@ class KubeconfigTest(unittest.TestCase):
         (self.dir / "token").write_text("from-file")
         self.assertEqual(config.credentials().token, "from-file")
         (self.dir / "token").unlink()
-        self.assertEqual(config.credentials().token, "from-file")
+        with self.assertLogs("kontiki_sdk", "WARNING") as logs:
+            for _ in range(2):
+                self.assertEqual(config.credentials().token, "from-file")
+        self.assertEqual(len(logs.output), 1)
 
     def test_plugin_gets_its_arguments_and_sets_the_expiry(self):
         output = {"status": {"token": "t", "expirationTimestamp": "1970-01-01T00:01:00Z"}}

@@ -70,7 +70,7 @@ impl Kubeconfig {
                         dir: path.with_file_name(""),
                         fields: item[kind].clone(),
                         files,
-                        last_token: Arc::default(),
+                        token_file: Arc::default(),
                     });
                 }
             }
@@ -90,7 +90,7 @@ impl Kubeconfig {
         // As in client-go, credentials are never sent in clear text.
         if !cluster.uses_tls() {
             user.fields = Value::Null;
-            user.last_token = Arc::default();
+            user.token_file = Arc::default();
         }
         let others = self.of_kind("cluster").filter(|e| e.is_server_of(cluster));
         let mut servers = Vec::new();
@@ -139,8 +139,14 @@ pub struct Entry {
     dir: PathBuf,
     files: FileAccess,
     pub(crate) fields: Value,
-    /// The token that was last read from `tokenFile`.
-    last_token: Arc<Mutex<Option<String>>>,
+    token_file: Arc<Mutex<TokenFileState>>,
+}
+
+#[derive(Default)]
+struct TokenFileState {
+    last_token: Option<String>,
+    /// Only the first of consecutive failures is logged.
+    is_failing: bool,
 }
 
 impl fmt::Display for Entry {
@@ -221,17 +227,21 @@ impl Entry {
     /// empty, returns its previous contents, or else `token`.
     pub fn token(&self) -> Result<Option<String>> {
         let file = self.read("tokenFile");
-        let mut last = self.last_token.lock();
+        let mut state = self.token_file.lock();
         if let Ok(Some(bytes)) = &file {
             let text = String::from_utf8_lossy(bytes);
             if !text.trim().is_empty() {
-                *last = Some(text.trim().to_owned());
+                state.last_token = Some(text.trim().to_owned());
             }
         }
-        match last.as_deref().or_else(|| self.text("token")) {
-            Some(token) => Ok(Some(token.to_owned())),
-            None => file.map(|_| None),
+        let was_failing = std::mem::replace(&mut state.is_failing, file.is_err());
+        let Some(token) = state.last_token.as_deref().or_else(|| self.text("token")) else {
+            return file.map(|_| None);
+        };
+        if !was_failing && let Err(error) = file {
+            tracing::warn!(%error, "cannot reload the token; using the last one");
         }
+        Ok(Some(token.to_owned()))
     }
 
     /// Returns a user's certificate and its key. As in client-go, a key alone has no effect.
