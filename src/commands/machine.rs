@@ -90,11 +90,13 @@ impl MachineCommand {
 
 async fn remove_machine(name: &str, kube: &KubeArgs) -> Result<()> {
     let (mut client, _) = connect(kube).await?;
-    for removed in client
+    let response = client
         .call(async |mut server| server.remove(pb::RemoveRequest { name: name.into() }).await)
-        .await?
-        .machines
-    {
+        .await?;
+    for warning in response.warnings {
+        eprintln!("warning: {warning}");
+    }
+    for removed in response.machines {
         match removed.member {
             Some(_) => println!(
                 "removed {} {name}. Wipe its disk, which still holds the cluster's CA keys",

@@ -366,10 +366,17 @@ fn removed_server_and_node_are_refused_and_can_join_again() {
     w1.run(&as_node).expect_ok();
 
     c3.kill();
+    let removed = c1.run("kontiki machine remove w1");
+    let warning = "server c3 has not confirmed";
+    assert!(removed.stderr.contains(warning), "{removed:?}");
+    let removed = removed.expect_ok();
+    assert_fails_with(w1.run(&as_node), "You must be logged in");
+    assert_fails_with(c1.run("kubectl get node w1"), "NotFound");
+    w1.install(&agent).expect_ok();
+
     c1.run("kontiki machine remove c3").expect_ok();
-    // The keys are revoked one by one, and each machine polls for them.
-    c3.wait_for_output(&api, "You must be logged in");
-    eventually("the store refuses c3", || !c3.run(&store).success);
+    assert_fails_with(c3.run(&api), "You must be logged in");
+    assert!(!c3.run(&store).success);
     eventually("the node refuses c3", || !c3.run(&kubelet).success);
     w1.run(&format!("ls {pki}/revoked-keys")).expect_ok();
     c1.run(&kubelet).expect_ok();
@@ -377,11 +384,6 @@ fn removed_server_and_node_are_refused_and_can_join_again() {
     c3.start();
     c3.wait_for_output("cat log", "this member has been removed from the cluster");
 
-    let removed = c1.run("kontiki machine remove w1").expect_ok();
-    w1.wait_for_output(&as_node, "You must be logged in");
-    assert_fails_with(c1.run("kubectl get node w1"), "NotFound");
-
-    w1.install(&agent).expect_ok();
     c3.kill();
     fs::remove_dir_all(c3.file("var/lib/kontiki/server/store")).unwrap();
     c3.install(&server).expect_ok();

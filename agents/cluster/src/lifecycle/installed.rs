@@ -52,6 +52,8 @@ pub struct InstalledServer {
     pub revoked_keys: RevokedKeys,
     /// Those of them that nodes must refuse too.
     pub(super) revoked_keys_for_nodes: watch::Sender<Vec<String>>,
+    /// The store revision of the latest revocation in `revoked_keys`.
+    pub(super) revocation_revision: watch::Sender<i64>,
     /// The subject alternative names that are particular to this server.
     own_names: Vec<String>,
     /// The cluster's network settings, once the server has read them from the store.
@@ -166,6 +168,7 @@ impl InstalledServer {
                 .collect::<Result<_>>()?,
             revoked_keys: RevokedKeys::default(),
             revoked_keys_for_nodes: watch::Sender::default(),
+            revocation_revision: watch::Sender::default(),
             dir,
             active_step: watch::Sender::new(cas.step),
             cas: watch::Sender::new(Arc::new(cas)),

@@ -5,24 +5,33 @@
 //! between renewals. A machine that joins again does so with a new key.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
+use futures::future::join_all;
 use kontiki_base::kv::KvError;
+use kontiki_proto::client::ClientTls;
+use kontiki_proto::machine::Description;
 use kontiki_store::raft::Member;
+use tokio::time::{Instant, timeout_at};
 
 use super::installed::InstalledServer;
 use super::records::{
     REVOKED_KEYS_PREFIX, Records, RevokedKey, SERVERS_PREFIX, ServerRecord, Stored, server_key,
 };
+use crate::client::machines::FailoverClient;
 use crate::config::machine::MAX_LIFETIME_SECS;
+use crate::pki::ca::CaKind;
 use crate::pki::certificate::unix_now;
 
 /// How often a server reads the revoked keys from its replica of the store.
 const SYNC_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the leader looks for removed servers and expired revocations.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(2);
-/// The time after which every server that is in touch with the leader has applied a revocation.
-pub(super) const PROPAGATION_DELAY: Duration = SYNC_INTERVAL.saturating_mul(2);
+/// How long a removal waits for the servers. It must be well below the client's timeout.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Revokes the key with this ID.
 pub(super) async fn revoke(
@@ -77,9 +86,12 @@ pub(super) async fn retire_removed_servers(records: &Records) -> Result<(), KvEr
     Ok(())
 }
 
+fn key_id(stored: &Stored<RevokedKey>) -> String {
+    stored.key[REVOKED_KEYS_PREFIX.len()..].to_owned()
+}
+
 async fn sync(records: &Records, installed: &InstalledServer) -> Result<(), KvError> {
     let revoked = records.list::<RevokedKey>(REVOKED_KEYS_PREFIX).await?;
-    let key_id = |stored: &Stored<RevokedKey>| stored.key[REVOKED_KEYS_PREFIX.len()..].to_owned();
     installed
         .revoked_keys
         .set(revoked.iter().map(key_id).collect::<BTreeSet<_>>());
@@ -89,7 +101,104 @@ async fn sync(records: &Records, installed: &InstalledServer) -> Result<(), KvEr
     installed
         .revoked_keys_for_nodes
         .send_replace(for_nodes.map(key_id).collect());
+    installed
+        .revocation_revision
+        .send_replace(latest_revision(&revoked));
     Ok(())
+}
+
+fn latest_revision(revoked: &[Stored<RevokedKey>]) -> i64 {
+    let revisions = revoked.iter().map(|stored| stored.revision.get());
+    revisions.max().unwrap_or(0)
+}
+
+/// Waits until every API server refuses the keys of the removed machine `name`. Returns a warning
+/// for each server that has not confirmed this in time.
+pub(super) async fn confirm(
+    records: &Records,
+    installed: &InstalledServer,
+    name: &str,
+) -> Result<Vec<String>> {
+    let deadline = Instant::now() + CONFIRM_TIMEOUT;
+    let revoked = timeout_at(deadline, revocations_of(records, name))
+        .await
+        .context("timed out reading the revoked keys")??;
+    let mut labels = Vec::new();
+    let mut waits = Vec::new();
+    for server in records.servers().await? {
+        let Some(api) = server.api else { continue };
+        labels.push(if server.name.is_empty() {
+            api.to_string()
+        } else {
+            server.name
+        });
+        waits.push(timeout_at(
+            deadline,
+            wait_until_enforced(installed, api, &revoked),
+        ));
+    }
+    let outcomes = join_all(waits).await;
+    let mut warnings = Vec::new();
+    for (server, outcome) in labels.iter().zip(outcomes) {
+        match outcome {
+            Ok(result) => result?,
+            Err(_) => warnings.push(format!(
+                "server {server} has not confirmed that it refuses {name}: it may be down, or run \
+                 an earlier version. See `kontiki machine list`"
+            )),
+        }
+    }
+    Ok(warnings)
+}
+
+async fn revocations_of(records: &Records, name: &str) -> Result<Vec<Stored<RevokedKey>>, KvError> {
+    records.0.reader.read_barrier().await?;
+    // The leader may still be revoking a server's keys. It deletes the server's record last.
+    loop {
+        let servers = records.list::<ServerRecord>(SERVERS_PREFIX).await?;
+        if servers.iter().all(|server| server.value.name != name) {
+            break;
+        }
+        tokio::time::sleep(CONFIRM_INTERVAL).await;
+    }
+    let mut revoked = records.list::<RevokedKey>(REVOKED_KEYS_PREFIX).await?;
+    revoked.retain(|stored| stored.value.name == name);
+    Ok(revoked)
+}
+
+async fn wait_until_enforced(
+    installed: &InstalledServer,
+    api: SocketAddr,
+    revoked: &[Stored<RevokedKey>],
+) -> Result<()> {
+    // A server behind NAT may be unable to reach its own advertised address.
+    if installed.api == Some(api) {
+        let goal = latest_revision(revoked);
+        let mut applied = installed.revocation_revision.subscribe();
+        applied.wait_for(|revision| *revision >= goal).await?;
+        return Ok(());
+    }
+    let tls = ClientTls {
+        ca_pem: installed.cas().trust_bundle(CaKind::Api).into_bytes(),
+        identity: None,
+    };
+    let mut client = FailoverClient::with_ca([format!("https://{api}")], &tls)?;
+    loop {
+        match client.describe().await {
+            Ok((_, server)) if enforces(&server, revoked) => return Ok(()),
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "cannot confirm a revocation; retrying"),
+        }
+        tokio::time::sleep(CONFIRM_INTERVAL).await;
+    }
+}
+
+/// Earlier versions report no revision, but list the revoked keys of servers and logins.
+fn enforces(server: &Description, revoked: &[Stored<RevokedKey>]) -> bool {
+    server.revocation_revision >= latest_revision(revoked)
+        || revoked
+            .iter()
+            .all(|stored| server.revoked_keys.contains(&key_id(stored)))
 }
 
 /// Applies the current revocations to this server's listeners.
@@ -139,4 +248,38 @@ pub async fn run(records: &Records, installed: &InstalledServer) {
         }
     };
     tokio::join!(applying, cleaning);
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::Revision;
+
+    use super::*;
+
+    #[test]
+    fn server_confirms_by_revision_or_by_listing_every_key() {
+        let revoked = [("a", 7), ("b", 8)].map(|(id, revision)| Stored {
+            key: format!("{REVOKED_KEYS_PREFIX}{id}"),
+            value: RevokedKey {
+                name: "c3".into(),
+                is_node: false,
+                until: 0,
+                join_token: None,
+            },
+            revision: Revision::new(revision),
+        });
+        for (revocation_revision, keys, expected) in [
+            (8, "", true),
+            (7, "", false),
+            (0, "a b", true),
+            (0, "a", false),
+        ] {
+            let server = Description {
+                revocation_revision,
+                revoked_keys: keys.split_whitespace().map(String::from).collect(),
+                ..Description::default()
+            };
+            assert_eq!(enforces(&server, &revoked), expected, "{server:?}");
+        }
+    }
 }

@@ -305,6 +305,7 @@ impl MachinesService {
     async fn list_response(&self, machines: Vec<pb::Machine>) -> RpcResult<pb::ListResponse> {
         Ok(Response::new(pb::ListResponse {
             machines,
+            warnings: Vec::new(),
             format: super::data_format::current_format(&self.records)
                 .await
                 .map_err(unavailable)?,
@@ -411,6 +412,7 @@ impl Machines for MachinesService {
             lifetime: self.installed.lifetime,
             authority: ca_bundle,
             revoked_keys: self.installed.revoked_keys_for_nodes.borrow().clone(),
+            revocation_revision: *self.installed.revocation_revision.borrow(),
             network: self
                 .installed
                 .network
@@ -575,11 +577,17 @@ impl Machines for MachinesService {
             self.remove_identity(&identity.role, &name).await?;
         }
         tracing::info!(name, "removed a machine");
+        let mut response = self.list_response(machines).await?;
         // The revocation closes the connection of a caller who removes their own login.
         if caller.is_none_or(|caller| caller != name) {
-            tokio::time::sleep(revocation::PROPAGATION_DELAY).await;
+            let confirmed = revocation::confirm(&self.records, &self.installed, &name).await;
+            response.get_mut().warnings = confirmed.unwrap_or_else(|error| {
+                vec![format!(
+                    "cannot confirm that the servers refuse {name}: {error:#}"
+                )]
+            });
         }
-        self.list_response(machines).await
+        Ok(response)
     }
 
     async fn create_token(&self, request: Request<pb::CreateTokenRequest>) -> RpcResult<pb::Token> {

@@ -60,6 +60,7 @@ pub async fn list_members(remote: &RemoteStore) -> Result<ListResponse> {
     Ok(ListResponse {
         machines: machines.collect(),
         format,
+        warnings: Vec::new(),
     })
 }
 
@@ -171,6 +172,7 @@ mod tests {
                 &ListResponse {
                     machines: machines[..count].into(),
                     format: INITIAL_FORMAT,
+                    warnings: Vec::new(),
                 },
                 "3",
                 &INSTALLED,
