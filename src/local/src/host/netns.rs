@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sched::{CloneFlags, setns};
 
+use super::lock;
 use super::tool::{self, ToolError};
 
 /// The directory in which `ip netns` keeps named namespaces.
@@ -34,8 +35,12 @@ pub fn list() -> Vec<String> {
 /// Opens the file whose lock guards the mount on `dir`: shared to add a namespace, and exclusive to
 /// unmount. It is the parent directory, because `ip netns add` locks `dir` itself.
 pub(crate) fn open_mount_lock(dir: &str) -> Result<File, ToolError> {
-    let parent = Path::new(dir).parent().unwrap_or(Path::new("/"));
+    let parent = mount_lock_path(dir);
     tool::with_path(parent, File::open(parent))
+}
+
+fn mount_lock_path(dir: &str) -> &Path {
+    Path::new(dir).parent().unwrap_or(Path::new("/"))
 }
 
 /// Creates a namespace whose loopback interface is up.
@@ -45,8 +50,9 @@ pub(crate) fn open_mount_lock(dir: &str) -> Result<File, ToolError> {
 pub fn create(name: &str) -> Result<(), ToolError> {
     // If `DIR` were unmounted halfway, its next mount would hide this namespace's mount, and the
     // namespace could not be deleted.
-    let lock = open_mount_lock(DIR)?;
-    tool::with_path(Path::new(DIR), lock.lock_shared())?;
+    let file = open_mount_lock(DIR)?;
+    let locked = lock::wait_for(|| file.try_lock_shared());
+    tool::with_path(mount_lock_path(DIR), locked)?;
     ip(&format!("netns add {name}"))?;
     ip(&format!("-n {name} link set lo up"))
 }

@@ -15,6 +15,7 @@ use nix::errno::Errno;
 
 use super::exec::{TestbedError, output, with_path};
 use super::plan::Plan;
+use crate::host::lock;
 use crate::host::routes::{self, HostRoute};
 
 const DEVICE_SYSCTLS: &str = "/proc/sys/net/ipv4/conf";
@@ -36,7 +37,8 @@ fn forwarding_sysctl(device: &str) -> PathBuf {
 
 /// Keeps a testbed that stops from switching forwarding off after another has found it on.
 fn lock_forwarding() -> Result<File, TestbedError> {
-    let locked = File::open(DEVICE_SYSCTLS).and_then(|dir| dir.lock().map(|()| dir));
+    let locked =
+        File::open(DEVICE_SYSCTLS).and_then(|dir| lock::wait_for(|| dir.try_lock()).map(|()| dir));
     with_path(DEVICE_SYSCTLS, locked)
 }
 

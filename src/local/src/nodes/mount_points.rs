@@ -10,6 +10,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use crate::host::lock;
+
 /// The cache of containerd's CNI library.
 pub(super) const CACHE_DIR: &str = "/var/lib/cni";
 pub(crate) const KUBELET_DIR: &str = "/var/lib/kubelet";
@@ -60,7 +62,7 @@ pub(super) fn acquire() -> io::Result<File> {
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             file => file?,
         };
-        file.lock_shared()?;
+        lock::wait_for(|| file.try_lock_shared())?;
         if is_current(&file) {
             OTHER_DIRS
                 .iter()
