@@ -4,7 +4,7 @@
 //! Each directory is locked for the duration of its run. A killed process cannot remove its own
 //! directories, so the next process removes every directory that is not locked.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::Path;
 use std::sync::Once;
@@ -42,7 +42,11 @@ impl ScratchDir {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,
             };
-            lock.lock()?;
+            match lock.try_lock() {
+                // Another process's clean-up is about to remove the directory.
+                Err(TryLockError::WouldBlock) => continue,
+                locked => locked?,
+            }
             if dir.path().exists() {
                 return Ok(Self { dir, _lock: lock });
             }
