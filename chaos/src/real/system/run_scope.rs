@@ -25,6 +25,9 @@ const NETNS_PREFIX: &str = "kc";
 /// The file that marks a run directory as kept with `--keep`.
 const KEEP_MARKER_FILE: &str = "kept";
 
+/// Separates the run's ID from its owner in the name of a directory that is being created.
+const STAGED_SEPARATOR: &str = ".new-";
+
 /// Identifies the resources of one run on this machine.
 #[derive(Clone, Debug)]
 pub(crate) struct RunScope {
@@ -55,6 +58,22 @@ fn process_identity(pid: u32) -> Option<String> {
     Some(format!("{pid} {start}"))
 }
 
+/// Returns whether the process with this [`process_identity`] is still running.
+fn is_alive(identity: &str) -> bool {
+    let pid = identity.split(' ').next().and_then(|pid| pid.parse().ok());
+    pid.and_then(process_identity).as_deref() == Some(identity)
+}
+
+/// Returns the name of a run's directory while it is being created. The name includes the owner,
+/// which can be killed before it has written any file.
+fn staged_name(id: &str, owner: &str) -> String {
+    format!("{id}{STAGED_SEPARATOR}{owner}")
+}
+
+fn is_run_id(id: &str) -> bool {
+    id.len() == 6 && u32::from_str_radix(id, 16).is_ok()
+}
+
 /// The resources of a run that could not be removed, each with the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.join("; "))]
@@ -68,9 +87,9 @@ impl RunScope {
     pub(crate) fn new(random: u64) -> Result<Self, ToolError> {
         let id = format!("{:06x}", random & 0xff_ffff);
         let scope = Self::from_id(&id);
-        // Another run would garbage-collect the directory while it has no owner.
-        let staged = scope.dir.with_extension("new");
         let owner = process_identity(std::process::id()).unwrap_or_default();
+        // Another run would garbage-collect the directory while it has no owner.
+        let staged = scope.dir.with_file_name(staged_name(&id, &owner));
         let created = std::fs::create_dir_all(&staged)
             .and_then(|()| std::fs::write(staged.join("owner"), owner))
             .and_then(|()| std::fs::rename(&staged, &scope.dir));
@@ -100,22 +119,14 @@ impl RunScope {
         });
         let ids: BTreeSet<String> = dir_ids
             .chain(netns_ids)
-            .filter(|id| id.len() == 6 && u32::from_str_radix(id, 16).is_ok())
+            .filter(|id| is_run_id(id))
             .collect();
         ids.iter().map(|id| Self::from_id(id)).collect()
     }
 
     /// Returns whether the process that created the run is still running.
     pub(crate) fn is_owner_alive(&self) -> bool {
-        let Ok(owner) = std::fs::read_to_string(self.dir.join("owner")) else {
-            return false;
-        };
-        owner
-            .split(' ')
-            .next()
-            .and_then(|pid| pid.parse().ok())
-            .and_then(process_identity)
-            .is_some_and(|identity| identity == owner)
+        std::fs::read_to_string(self.dir.join("owner")).is_ok_and(|owner| is_alive(&owner))
     }
 
     /// Returns the full name of one of this run's network namespaces.
@@ -247,7 +258,23 @@ pub(crate) fn collect_garbage(include_kept: bool) -> Vec<(String, Result<(), Lef
     let dead = RunScope::list().into_iter().filter(|scope| {
         !scope.is_owner_alive() && (include_kept || !scope.dir.join(KEEP_MARKER_FILE).exists())
     });
-    dead.map(|scope| (scope.id.clone(), scope.remove(false)))
+    dead.chain(list_abandoned_staged(&base_dir()))
+        .map(|scope| (scope.id.clone(), scope.remove(false)))
+        .collect()
+}
+
+/// Returns the runs in `base` whose owner died while it created their directory.
+fn list_abandoned_staged(base: &Path) -> Vec<RunScope> {
+    let entries = std::fs::read_dir(base).into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| {
+            let name = entry.file_name();
+            let (id, owner) = name.to_str()?.split_once(STAGED_SEPARATOR)?;
+            (is_run_id(id) && !is_alive(owner)).then(|| RunScope {
+                id: id.to_owned(),
+                dir: entry.path(),
+            })
+        })
         .collect()
 }
 
@@ -286,6 +313,22 @@ mod tests {
             !collect_garbage(false).iter().any(|(id, _)| *id == scope.id) && scope.dir.exists()
         );
         scope.remove(false).unwrap();
+    }
+
+    #[test]
+    fn staged_directory_is_abandoned_only_if_its_owner_is_dead() {
+        let base = tempfile::tempdir().unwrap();
+        let stage = |id: &str, owner: &str| {
+            let dir = base.path().join(staged_name(id, owner));
+            std::fs::create_dir(&dir).unwrap();
+            dir
+        };
+        stage("00a11e", &process_identity(std::process::id()).unwrap());
+        stage("not-a-run", "0 1");
+        let abandoned = stage("00dead", "0 1");
+        let found = list_abandoned_staged(base.path());
+        let dirs: Vec<_> = found.into_iter().map(|scope| scope.dir).collect();
+        assert_eq!(dirs, [abandoned]);
     }
 
     #[test]
