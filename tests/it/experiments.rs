@@ -253,7 +253,7 @@ fn failing_probe_aborts_a_fault_and_a_lease_ends_without_renewal() {
             {"name": "a", "check": http, "timeout": "1s", "during": {"outage": "2s"}},
             {"name": "b", "check": {"tcp": {"service": "web", "port": 8081}}, "timeout": "20s"},
             {"name": "c", "check": exec, "timeout": "20s"},
-            {"name": "d", "check": {"condition": condition}},
+            {"name": "d", "check": {"condition": condition}, "timeout": "20s"},
         ],
     });
     kubectl_with(cluster, "create", &experiment("pause", spec)).expect_ok();

@@ -97,6 +97,19 @@ fn read_response(response: &Response, elapsed: Duration, timeout: HumanDuration)
     Ok(body)
 }
 
+/// Treats an API that responds late as unavailable, so that the wait counts neither for nor against
+/// the application.
+fn discard_if_late<T>(result: Result<T>, elapsed: Duration, timeout: HumanDuration) -> Result<T> {
+    match result {
+        Ok(_) | Err(CheckError::Failed(_)) if elapsed > timeout.0 => {
+            let message = format!("no response within {timeout}");
+            let error = ApiError::new("probe", Code::Timeout, message);
+            Err(CheckError::Unknown(error))
+        }
+        result => result,
+    }
+}
+
 impl Prober<'_> {
     async fn check(&self) -> Result<()> {
         match &self.probe.check {
@@ -181,11 +194,15 @@ impl Prober<'_> {
                 name,
                 condition_type,
                 status,
-            } => Ok(check_condition(
-                &self.get_object(resource, name).await?,
-                condition_type,
-                status,
-            )?),
+            } => {
+                // The request is not cancelled at the timeout: the client may need longer than
+                // that to leave a server that hangs, and every check would go to that server.
+                let start = self.config.env.now_mono();
+                let result = self.get_object(resource, name).await;
+                let elapsed = self.config.env.now_mono().since(start);
+                let object = discard_if_late(result, elapsed, self.probe.timeout)?;
+                Ok(check_condition(&object, condition_type, status)?)
+            }
         }
     }
 
@@ -264,6 +281,21 @@ impl Prober<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn late_api_response_says_nothing_about_the_application() {
+        let after = |seconds, result: Result<()>| {
+            discard_if_late(result, Duration::from_secs(seconds), HumanDuration::secs(3))
+        };
+        let error = |code| Err(CheckError::from(ApiError::new("get", code, "")));
+        assert!(after(3, Ok(())).is_ok());
+        assert!(matches!(after(4, Ok(())), Err(CheckError::Unknown(_))));
+        let missing = |seconds| after(seconds, error(Code::NotFound));
+        assert!(matches!(missing(3), Err(CheckError::Failed(_))));
+        assert!(matches!(missing(4), Err(CheckError::Unknown(_))));
+        let forbidden = after(4, error(Code::Forbidden));
+        assert!(matches!(forbidden, Err(CheckError::Denied(_))));
+    }
 
     #[test]
     fn late_response_is_a_failure_whatever_it_says() {

@@ -21,7 +21,7 @@ pub struct Probe {
     /// The interval between the starts of two checks.
     #[serde(default = "default_interval")]
     pub every: HumanDuration,
-    /// A check that takes longer has failed.
+    /// A check that takes longer has failed. For a condition, the API counts as down instead.
     #[serde(default = "default_timeout")]
     pub timeout: HumanDuration,
     /// How much failure is acceptable while faults are injected. By default, none.
