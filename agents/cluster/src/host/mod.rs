@@ -2,6 +2,7 @@
 //!
 //! - `address`: its name and IP address, and the server addresses that users specify.
 //! - `environment`: its environment variables, and a service's environment file.
+//! - `file_lock`: waits for a file lock.
 //! - `files`: reads files, and writes them atomically.
 //! - `paths`: the default locations of Kontiki's files.
 //! - `systemctl`: runs that command.
@@ -9,6 +10,7 @@
 
 pub mod address;
 pub(crate) mod environment;
+pub mod file_lock;
 pub mod files;
 pub mod paths;
 pub(crate) mod systemctl;

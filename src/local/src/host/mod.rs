@@ -3,7 +3,7 @@
 //! - [`tool`]: runs commands such as `ip`, `nft` and `mount`.
 //! - [`netns`]: named network namespaces, and the bridge that connects them.
 //! - [`ports`]: picks free ports.
-//! - `lock`: locks between processes.
+//! - `lock`: named locks between processes.
 //! - `routes`: the host's routing table.
 
 pub(crate) mod lock;

@@ -7,9 +7,9 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use kontiki_cluster::host::file_lock;
 use nix::sched::{CloneFlags, setns};
 
-use super::lock;
 use super::tool::{self, ToolError};
 
 /// The directory in which `ip netns` keeps named namespaces.
@@ -51,7 +51,7 @@ pub fn create(name: &str) -> Result<(), ToolError> {
     // If `DIR` were unmounted halfway, its next mount would hide this namespace's mount, and the
     // namespace could not be deleted.
     let file = open_mount_lock(DIR)?;
-    let locked = lock::wait_for(|| file.try_lock_shared());
+    let locked = file_lock::wait_for(|| file.try_lock_shared());
     tool::with_path(mount_lock_path(DIR), locked)?;
     ip(&format!("netns add {name}"))?;
     ip(&format!("-n {name} link set lo up"))

@@ -10,12 +10,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use kontiki_cluster::host::file_lock;
 use kontiki_machinery::cidr::IpFamily;
 use nix::errno::Errno;
 
 use super::exec::{TestbedError, output, with_path};
 use super::plan::Plan;
-use crate::host::lock;
 use crate::host::routes::{self, HostRoute};
 
 const DEVICE_SYSCTLS: &str = "/proc/sys/net/ipv4/conf";
@@ -37,8 +37,8 @@ fn forwarding_sysctl(device: &str) -> PathBuf {
 
 /// Keeps a testbed that stops from switching forwarding off after another has found it on.
 fn lock_forwarding() -> Result<File, TestbedError> {
-    let locked =
-        File::open(DEVICE_SYSCTLS).and_then(|dir| lock::wait_for(|| dir.try_lock()).map(|()| dir));
+    let locked = File::open(DEVICE_SYSCTLS)
+        .and_then(|dir| file_lock::wait_for(|| dir.try_lock()).map(|()| dir));
     with_path(DEVICE_SYSCTLS, locked)
 }
 

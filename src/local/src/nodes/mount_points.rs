@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::host::lock;
+use kontiki_cluster::host::file_lock;
 
 /// The cache of containerd's CNI library.
 pub(super) const CACHE_DIR: &str = "/var/lib/cni";
@@ -62,7 +62,7 @@ pub(super) fn acquire() -> io::Result<File> {
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             file => file?,
         };
-        lock::wait_for(|| file.try_lock_shared())?;
+        file_lock::wait_for(|| file.try_lock_shared())?;
         if is_current(&file) {
             OTHER_DIRS
                 .iter()

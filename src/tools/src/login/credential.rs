@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use kontiki_cluster::host::file_lock;
 use kontiki_cluster::host::files::read_text;
 use kontiki_cluster::pki::certificate::{Certificate, format_time, unix_now};
 use kontiki_cluster::pki::leaf::LeafCert;
@@ -39,8 +40,7 @@ pub async fn run(args: &CredentialArgs) -> Result<()> {
     let files = LeafCert::API.files(dir);
     // Concurrent clients would write the same files.
     let lock_file = std::fs::File::open(dir)?;
-    lock_file
-        .lock()
+    file_lock::wait_for(|| lock_file.try_lock())
         .with_context(|| format!("cannot lock {}", dir.display()))?;
     let cert_manager = profile.cert_manager(dir);
     let refreshed = cert_manager.refresh(&mut cert_manager.client()?).await;
