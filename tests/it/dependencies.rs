@@ -76,7 +76,7 @@ fn service_serves_and_terminates_while_its_standard_error_blocks() {
 }
 
 /// Registers a webhook for the pods of a new namespace, which is named after the failure policy.
-fn register_webhook(cluster: &Cluster, url: &str, policy: &str) {
+fn register_webhook(cluster: &Cluster, url: &str, policy: &str, timeout_seconds: u8) {
     let name = policy.to_lowercase();
     let rule = json!({
         "apiGroups": [""],
@@ -94,6 +94,7 @@ fn register_webhook(cluster: &Cluster, url: &str, policy: &str) {
             "rules": [rule],
             "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": name}},
             "failurePolicy": policy,
+            "timeoutSeconds": timeout_seconds,
             "sideEffects": "None",
             "admissionReviewVersions": ["v1"],
         }],
@@ -120,8 +121,8 @@ fn webhook_that_does_not_answer_delays_only_the_pods_that_it_matches() {
     };
     let never_accepts = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("https://{}", never_accepts.local_addr().unwrap());
-    register_webhook(&cluster, &url, "Ignore");
-    register_webhook(&cluster, &url, "Fail");
+    register_webhook(&cluster, &url, "Ignore", 10);
+    register_webhook(&cluster, &url, "Fail", 30);
     let template = kubectl("-n fail create deployment NAME --image=web --dry-run=client -o json");
     let deployments = (0..200).map(|n| template.replace("NAME", &format!("d{n}")));
     let file = cluster.file("deployments.json");
@@ -129,7 +130,7 @@ fn webhook_that_does_not_answer_delays_only_the_pods_that_it_matches() {
     kubectl(&format!("create -f {}", file.display()));
     kubectl("-n ignore create deployment web --image=web");
     kubectl("create deployment web --image=web");
-    kubectl("rollout status deployment web --timeout=9s");
+    kubectl("rollout status deployment web --timeout=29s");
     kubectl("-n ignore rollout status deployment web --timeout=40s");
     eventually("the failure has an event and a condition", || {
         let events = kubectl("-n fail get events --field-selector reason=FailedCreate");
