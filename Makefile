@@ -3,7 +3,7 @@
 
 up: ## Builds Kontiki quickly, and starts a highly available cluster on this machine
 	@.ci/prepare up
-	@echo "[3/4] Compiling Kontiki: about 8 minutes on two cores the first time" >&2
+	@echo "[3/4] Compiling Kontiki: about 10 minutes on two cores the first time" >&2
 	@cargo build --locked --release --config .cargo/quick.toml
 	@echo "[4/4] Starting the cluster" >&2
 	@exec $${CARGO_TARGET_DIR:-target}/release/kontiki up $(ARGS)
