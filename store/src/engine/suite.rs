@@ -11,6 +11,7 @@ use kontiki_base::ids::{LogIndex, LogPos, Revision, Term};
 use kontiki_base::kv::{DeleteReq, PutReq, RangeReq};
 use kontiki_mvcc::{Batch, Command, Space, SweepCache};
 use proptest::prelude::*;
+use sha2::{Digest as _, Sha256};
 
 use super::rocks::{RocksEngine, RocksOptions, column_family, generation_dir, open_db};
 use super::sim::SimEngine;
@@ -815,8 +816,14 @@ fn compaction_at_revision_0_drops_nothing() {
 #[test]
 fn size_in_use_excludes_compacted_history() {
     let fixture = RocksFixture::new();
-    for index in 1..=20_000 {
-        apply_command(&fixture.engine, index, &put("a"));
+    for index in 1..=20_000_u64 {
+        // Values that do not compress outweigh the files' overhead, which depends on timing.
+        let put = Command::Put(PutReq {
+            key: "a".into(),
+            value: Sha256::digest(index.to_be_bytes()).to_vec().into(),
+            ..PutReq::default()
+        });
+        apply_command(&fixture.engine, index, &put);
         if index % 5_000 == 0 {
             fixture.engine.flush().unwrap();
         }
