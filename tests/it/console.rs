@@ -16,6 +16,8 @@ use kontiki_wait::blocking::{eventually, until_ok};
 use crate::undo::{apply, create_widget, kubectl};
 
 const MARKUP: &str = "<img src=x onerror=document.title=1>";
+const BAD_GATEWAY: &str = "new Response('no server responds', {status: 502})";
+const NETWORK_ERROR: &str = "Promise.reject(new TypeError('Failed to fetch'))";
 
 /// A running `kontiki console`.
 struct Console(Child);
@@ -42,6 +44,18 @@ impl Drop for Console {
 fn signal(process: &serde_json::Value, signal: &str) {
     let pid = process["pid"].to_string();
     run(Command::new("kill").args([signal, &pid]), TIMEOUT).expect_ok();
+}
+
+/// Replaces the page's next request whose URL contains `pattern` with a JavaScript expression.
+fn fail_next_request(browser: &Browser, pattern: &str, result: &str) {
+    browser.evaluate(&format!(
+        "const real = fetch; \
+         window.fetch = async (url, options) => {{ \
+             if (!url.includes('{pattern}')) return real(url, options); \
+             window.fetch = real; \
+             return {result}; \
+         }}"
+    ));
 }
 
 fn check_timeline_shows_failures(cluster: &Cluster, browser: &Browser) {
@@ -85,10 +99,12 @@ fn check_slider_shows_deleted_objects(cluster: &Cluster, browser: &Browser) {
         browser.evaluate(&format!("return slider.max > {second}")) == true
     });
     let move_to = format!("slider.value = {second}; slider.dispatchEvent(new Event('input'))");
+    fail_next_request(browser, "/pods?fieldSelector=&historyAt", BAD_GATEWAY);
     browser.evaluate(&move_to);
     browser.wait_for_text("#verdict", "as of");
     browser.wait_for_text("#Pods", "Running");
     browser.wait_for_text("#Deployments", "web");
+    fail_next_request(browser, "/deployments/web?", NETWORK_ERROR);
     browser.click("Deployments", "web");
     browser.wait_for_text("#detail", "image: \"web:2\"");
     browser.click("detail", "History");

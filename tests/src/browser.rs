@@ -91,8 +91,15 @@ impl Browser {
         self.call(path, &["--json", &body.to_string()])
     }
 
+    /// Loads a page. Chromium aborts that whenever another test adds an address to the host.
     pub fn open(&self, url: &str) {
-        self.post("/url", &json!({ "url": url }));
+        let body = json!({ "url": url }).to_string();
+        let value = until_ok("the page loads", || {
+            let value = self.try_call("/url", &["--json", &body]);
+            let is_aborted = value.to_string().contains("ERR_NETWORK_CHANGED");
+            if is_aborted { Err(value) } else { Ok(value) }
+        });
+        assert!(value["error"].is_null(), "{url}: {value}");
     }
 
     /// Runs the body of a JavaScript function in the page, and returns its result.

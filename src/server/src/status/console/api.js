@@ -1,6 +1,6 @@
 // Calls the API with the user's credentials.
 
-const REQUEST_TIMEOUT_MS = 15000;
+const REQUEST_TIMEOUT_MS = 15000, MAX_ATTEMPTS = 4, RETRY_DELAY_MS = 250;
 const TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io";
 const DISCOVERY = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
@@ -12,6 +12,8 @@ const view = {
   hasLeader: false,
   // The time that the page shows, in milliseconds, or null for now.
   at: null,
+  // Whether a request that may succeed later has failed since the last refresh began.
+  isIncomplete: false,
   // The resources that can be listed, by their names, such as "deployments.apps".
   kinds: new Map(),
 };
@@ -19,12 +21,28 @@ const view = {
 // A JavaScript number would round an int64.
 const keepLargeIntegers = (_, value, context) => (typeof value === "number" && /^-?\d{16,}$/.test(context?.source) && !Number.isSafeInteger(value) ? BigInt(context.source) : value);
 
-async function request(path, query = {}, accept = "application/json") {
+async function requestOnce(path, query, accept) {
   const headers = view.token ? { accept, authorization: `Bearer ${view.token}` } : { accept };
   const answer = await fetch(`${path}?${new URLSearchParams(query)}`, { headers, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
   const text = await answer.text();
   if (answer.ok) return accept.includes("json") ? JSON.parse(text, keepLargeIntegers) : text;
   throw Object.assign(new Error(text.startsWith("{") ? JSON.parse(text).message : text), { status: answer.status });
+}
+
+// Retries after a network error, which is a TypeError. Chromium aborts its requests whenever an
+// address of the host changes, as it does when a container starts.
+async function request(path, query = {}, accept = "application/json") {
+  for (let attempt = 1; ; attempt++) {
+    try {
+      return await requestOnce(path, query, accept);
+    } catch (error) {
+      if (!(error instanceof TypeError) || attempt === MAX_ATTEMPTS) {
+        view.isIncomplete ||= !error.status || error.status === 429 || error.status >= 500;
+        throw error;
+      }
+    }
+    await new Promise(resolve => setTimeout(resolve, attempt * RETRY_DELAY_MS));
+  }
 }
 
 // Lets a page go on without what the user may not read.

@@ -131,6 +131,7 @@ async function refresh() {
   isRefreshing = true;
   while (isRefreshWanted) {
     isRefreshWanted = false;
+    view.isIncomplete = false;
     await refreshOnce().catch(error => verdict(error.message, "bad"));
   }
   isRefreshing = false;
@@ -160,4 +161,5 @@ tabs($("tabs"), PAGES, selected => {
   refresh();
 });
 // The past does not change, and reading it costs more than reading the present.
-setInterval(() => document.hidden || isRefreshing || view.at !== null || refresh(), REFRESH_INTERVAL_MS);
+const needsRefresh = () => view.at === null || view.isIncomplete || !view.hasLeader;
+setInterval(() => document.hidden || isRefreshing || !needsRefresh() || refresh(), REFRESH_INTERVAL_MS);
