@@ -56,6 +56,8 @@ pub struct Runner {
     caches: Arc<Caches>,
     term: Term,
     recorder: Recorder,
+    /// The names of the controllers that run, unless all do.
+    only: Option<Vec<&'static str>>,
     reconcile_states: Mutex<BTreeMap<ReconcileRequest, ReconcileState>>,
     /// Limits the keys that are being processed, by controller and namespace.
     limit: FairLimit<(&'static str, String)>,
@@ -120,12 +122,14 @@ impl Runner {
         caches: Arc<Caches>,
         term: Term,
         recorder: Recorder,
+        only: Option<Vec<&'static str>>,
         term_guard: TermGuard,
     ) -> Arc<Self> {
         Arc::new(Self {
             caches,
             term,
             recorder,
+            only,
             reconcile_states: Mutex::new(BTreeMap::new()),
             limit: FairLimit::new(limits::MAX_CONCURRENT_RECONCILES),
             _term_guard: term_guard,
@@ -243,6 +247,11 @@ impl Runner {
     }
 
     async fn process_key(&self, key: &ReconcileRequest) -> Outcome {
+        if let Some(only) = &self.only
+            && !only.contains(&key.controller.name)
+        {
+            return Outcome::NoOp;
+        }
         if !self.wait_for_own_writes(key).await {
             self.caches
                 .queue
@@ -495,7 +504,7 @@ mod tests {
         let caches = Caches::new(&api, env.clone(), Arc::default(), Default::default()).unwrap();
         let (recorder, _) = Recorder::new(caches.client.clone(), env, Default::default());
         let (term_guard, _) = tokio::sync::mpsc::channel(1);
-        let runner = Runner::new(caches, Term::new(1), recorder, term_guard);
+        let runner = Runner::new(caches, Term::new(1), recorder, None, term_guard);
         let key = ReconcileRequest {
             controller: &SLOW,
             key: Default::default(),

@@ -5,10 +5,12 @@
 //! with the store's current revision before it starts.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_base::Term;
 use kontiki_base::env::MonoTime;
+use kontiki_base::{Revision, Term};
 use kontiki_client::AbortOnDrop;
 use kontiki_client::error::ConfigError;
 use kontiki_client::events::Recorder;
@@ -52,6 +54,27 @@ impl Controllers {
             () = shutdown => {}
         }
         Ok(())
+    }
+
+    /// Runs only the controllers with these names, in a process that leads for as long as it runs.
+    /// The caches must be running.
+    pub async fn run_only(
+        caches: Arc<Caches>,
+        term: Term,
+        names: Vec<&'static str>,
+        workers: usize,
+    ) -> Infallible {
+        catch_up(&caches, term).await;
+        let (recorder, _writer) = start_recorder(&caches, term);
+        caches.set_enqueueing(true);
+        caches.resync();
+        let (term_guard, _guards) = mpsc::channel(1);
+        let runner = Runner::new(caches.clone(), term, recorder, Some(names), term_guard);
+        let _workers = runner.start(workers);
+        loop {
+            caches.env.sleep(PRUNE_INTERVAL).await;
+            runner.prune();
+        }
     }
 }
 
@@ -109,16 +132,8 @@ async fn wait_for_change(
         .is_ok()
 }
 
-async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) {
-    let ControllersConfig {
-        caches,
-        liveness,
-        autoscaling,
-        workers,
-        max_experiment_pods,
-        ..
-    } = config;
-    let term_start = caches.env.now_mono();
+/// Waits until the caches have reached the store's current revision, and returns it.
+async fn catch_up(caches: &Caches, term: Term) -> Revision {
     loop {
         tokio::select! {
             () = caches.wait_until(Caches::has_synced) => break,
@@ -135,7 +150,7 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
     // Observe all writes of earlier leaders before making any decision. Their terms are fenced, so
     // they cannot write any more.
     let kinds: Vec<Kind> = Kind::watched().collect();
-    let revision = loop {
+    loop {
         match caches.catch_up(&kinds).await {
             Ok(revision) => break revision,
             Err(error) => {
@@ -147,7 +162,11 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
                 caches.env.sleep(Duration::from_millis(200)).await;
             }
         }
-    };
+    }
+}
+
+/// Returns the recorder of Events, and the task that writes them.
+fn start_recorder(caches: &Caches, term: Term) -> (Recorder, AbortOnDrop) {
     let client = caches
         .client
         .fenced_by(term)
@@ -157,12 +176,32 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
         caches.env.clone(),
         caches.metrics.events_dropped.clone(),
     );
-    let _writer = AbortOnDrop::spawn(&caches.env, "events", writer);
+    (recorder, AbortOnDrop::spawn(&caches.env, "events", writer))
+}
+
+async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) {
+    let ControllersConfig {
+        caches,
+        liveness,
+        autoscaling,
+        workers,
+        max_experiment_pods,
+        ..
+    } = config;
+    let term_start = caches.env.now_mono();
+    let revision = catch_up(&caches, term).await;
+    let (recorder, _writer) = start_recorder(&caches, term);
     caches.update_liveness(node_liveness(&caches, &liveness, term_start));
     caches.set_enqueueing(true);
     let keys = caches.resync();
     tracing::info!(%term, %revision, keys, "became leader; starting controllers");
-    let runner = Runner::new(caches.clone(), term, recorder.clone(), term_guard.clone());
+    let runner = Runner::new(
+        caches.clone(),
+        term,
+        recorder.clone(),
+        None,
+        term_guard.clone(),
+    );
     let _workers = runner.start(workers);
     let _pod_autoscaler = AbortOnDrop::spawn(
         &caches.env,
