@@ -147,6 +147,9 @@ fn log_filter(cli: &Cli) -> anyhow::Result<String> {
             kontiki_store::flags::apply::log_level(&args.serve.flag_values()?)?,
             1,
         )),
+        Command::KubeApiserver(args) if cli.log == DEFAULT_LOG_FILTER && args.is_verbose() => {
+            Ok(format!("{DEFAULT_LOG_FILTER},kontiki_apiserver=debug"))
+        }
         _ => Ok(cli.log.clone()),
     }
 }
@@ -154,7 +157,7 @@ fn log_filter(cli: &Cli) -> anyhow::Result<String> {
 /// Returns whether the command is a long-running service: a server, an agent or a store.
 fn is_daemon(command: &Command) -> bool {
     match command {
-        Command::Server(Run(_)) | Command::Agent(Run(_)) => true,
+        Command::Server(Run(_)) | Command::Agent(Run(_)) | Command::KubeApiserver(_) => true,
         Command::Store(store_args) => store_args.command.is_none(),
         _ => false,
     }

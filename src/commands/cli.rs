@@ -8,6 +8,7 @@ use kontiki_bench::demo::DemoArgs;
 use kontiki_chaos::cli::ChaosArgs;
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::config::agent::AgentArgs;
+use kontiki_cluster::config::kube_apiserver::KubeApiserverArgs;
 use kontiki_cluster::config::server::ServerArgs;
 use kontiki_cluster::doctor::command::DoctorArgs;
 use kontiki_cluster::host::paths::default_config_path;
@@ -156,6 +157,17 @@ pub(crate) enum Command {
     /// Inject faults into a cluster and check that its guarantees hold
     #[command(grouped = CHAOS_GROUPS)]
     Chaos(ChaosArgs),
+    /// Prepare a directory with which envtest suites run on Kontiki
+    ///
+    /// Links etcd and kube-apiserver to this binary, and prints the directory's absolute path:
+    /// `KUBEBUILDER_ASSETS=$(kontiki envtest bin/kontiki) go test ./...`
+    Envtest {
+        /// Directory for the links
+        dir: PathBuf,
+    },
+    /// Run only the API server, in place of kube-apiserver in a test suite
+    #[command(hide = true)]
+    KubeApiserver(Box<KubeApiserverArgs>),
     /// Benchmark the scheduler, a Kubernetes cluster or an etcd v3 store
     Bench(BenchArgs),
     /// Run a demonstration on a temporary cluster

@@ -16,7 +16,7 @@ const REPORT_NOTHING: &[&str] = &[
     "up", "server", "agent", "store", "console",
     // These print or write a file in its own format.
     "manifest vpa", "manifest ingress", "proto export", "completion", "chaos schema", "chaos plan",
-    "chaos report", "demo scale", "snapshot save",
+    "chaos report", "demo scale", "snapshot save", "envtest",
     // These change something, and their exit code is the result.
     "down", "server install", "agent install", "uninstall", "login", "token revoke",
     "machine remove", "ca rotate", "undo", "image demo", "image import", "snapshot restore",

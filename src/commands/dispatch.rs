@@ -7,13 +7,14 @@ use anyhow::Result;
 use kontiki_cluster::install;
 use kontiki_local::local_cluster::{down, import, up};
 use kontiki_proto::env::{SystemEnv, terminated};
-use kontiki_server::{agent, server};
+use kontiki_server::{agent, server, standalone};
 use kontiki_tools::{history, login, why};
 
 use super::cli::{Command, StoreCommand};
 use super::run_or_install::RunOrInstall::{Install, Run};
 use super::{
-    chaos, completion, config, member, parse, snapshot, status, store, support_bundle, version,
+    chaos, completion, config, envtest, member, parse, snapshot, status, store, support_bundle,
+    version,
 };
 
 /// Runs a command and returns its exit code. A non-zero code means that the command ran, but the
@@ -64,6 +65,8 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Why(args) => why::run(&args).await?,
         Command::Member(args) => member::run(&args).await?,
         Command::Chaos(args) => return Ok(chaos::run(&args).await),
+        Command::Envtest { dir } => envtest::run(&dir)?,
+        Command::KubeApiserver(args) => standalone::run(*args).await?,
         Command::Bench(args) => kontiki_bench::command::run(args).await?,
         Command::Demo(args) => kontiki_bench::demo::run(&args).await?,
         Command::Watchdog { dir } => {

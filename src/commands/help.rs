@@ -35,6 +35,7 @@ pub(crate) const ROOT_GROUPS: Groups = &[
             "console",
             "support-bundle",
             "chaos",
+            "envtest",
         ],
     ),
     ("Replacement for etcd", &["store", "member"]),

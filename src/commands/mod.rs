@@ -22,6 +22,7 @@ pub(crate) mod dispatch;
 #[cfg(test)]
 mod docs_tests;
 mod doctor;
+mod envtest;
 mod help;
 mod machine;
 mod manifest;

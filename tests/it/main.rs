@@ -15,6 +15,7 @@ mod dependencies;
 mod devices;
 mod doctor;
 mod drivers;
+mod envtest;
 mod etcdctl;
 mod experiment_authors;
 mod experiments;

@@ -13,7 +13,7 @@ use super::event_rate_limit::EventRateLimit;
 use crate::error::ConfigError;
 use crate::util::config_file;
 
-/// Naming one of these changes nothing, because it cannot be turned off.
+/// Naming one of these changes nothing, because it runs by default.
 const ALWAYS_ON: &str = "AlwaysAdmit CertificateApproval CertificateSigning \
     CertificateSubjectRestriction ClusterTrustBundleAttest DefaultIngressClass DefaultStorageClass \
     DefaultTolerationSeconds LimitRanger MutatingAdmissionPolicy MutatingAdmissionWebhook \
@@ -44,6 +44,8 @@ pub struct AdmissionSettings {
     pub plugins: Vec<String>,
     /// The path of an `AdmissionConfiguration`.
     pub config_file: Option<PathBuf>,
+    /// Turns the plugin `ServiceAccount` off, so that pods need no ServiceAccount and get no token.
+    pub skips_service_account: bool,
 }
 
 impl AdmissionSettings {
@@ -58,11 +60,13 @@ impl AdmissionSettings {
 
     /// Returns whether a server with these settings runs the plugin.
     pub fn runs(&self, plugin: &str) -> bool {
-        let is_default =
-            is_always_on(plugin) && !matches!(plugin, "AlwaysAdmit" | "NamespaceExists");
-        is_default
-            || plugin == "PodSecurity"
-            || self.plugins.iter().any(|name| name.trim() == plugin)
+        let is_default = match plugin {
+            "AlwaysAdmit" | "NamespaceExists" => false,
+            "PodSecurity" => true,
+            "ServiceAccount" => !self.skips_service_account,
+            _ => is_always_on(plugin),
+        };
+        is_default || self.plugins.iter().any(|name| name.trim() == plugin)
     }
 }
 
@@ -137,6 +141,7 @@ impl Plugins {
             .transpose()?
             .unwrap_or_default();
         let mut plugins = Self::default();
+        Arc::make_mut(&mut plugins.config).skips_service_account = settings.skips_service_account;
         for name in names {
             let enabled = plugins.enable(name, configurations.remove(name));
             enabled.map_err(|error| ConfigError::within(name, error))?;
@@ -157,6 +162,7 @@ impl Plugins {
         let Config {
             pod_security,
             optional,
+            ..
         } = Arc::make_mut(&mut self.config);
         match (name, configuration) {
             ("PodSecurity", Some(document)) => {

@@ -238,18 +238,6 @@ impl Mode {
 const WEBHOOK_MISMATCH: &str = "the authorizer Webhook and its configuration \
     (`webhook`, or --authorization-webhook-config-file) require each other";
 
-fn to_chain(modes: Vec<Mode>) -> Result<Arc<[Mode]>, ConfigError> {
-    if !modes
-        .iter()
-        .any(|mode| matches!(mode, Mode::Node | Mode::AlwaysAllow))
-    {
-        return Err(ConfigError::invalid(
-            "node agents need the authorizer Node: add it",
-        ));
-    }
-    Ok(modes.into())
-}
-
 async fn from_flags(
     names: &[String],
     webhook: Option<Box<AuthorizationWebhookSettings>>,
@@ -263,7 +251,7 @@ async fn from_flags(
     if webhook.is_some() {
         return Err(ConfigError::invalid(WEBHOOK_MISMATCH));
     }
-    to_chain(modes)
+    Ok(modes)
 }
 
 async fn from_text(text: &str, load: &KubeconfigLoader) -> Result<Arc<[Mode]>, ConfigError> {
@@ -296,7 +284,7 @@ async fn from_text(text: &str, load: &KubeconfigLoader) -> Result<Arc<[Mode]>, C
         };
         modes.push(Mode::new(&r#type, webhook).map_err(within)?);
     }
-    to_chain(modes)
+    Ok(modes.into())
 }
 
 fn built_in_types(chain: &[Mode]) -> Vec<Discriminant<Mode>> {
@@ -347,6 +335,17 @@ impl Modes {
             chain: chain.into(),
             file,
         })
+    }
+
+    /// Fails unless node agents can be authorized. A reload cannot change that.
+    pub(crate) fn check_serves_nodes(&self) -> Result<(), ConfigError> {
+        let serves_nodes = |mode: &Mode| matches!(mode, Mode::Node | Mode::AlwaysAllow);
+        if self.current().iter().any(serves_nodes) {
+            return Ok(());
+        }
+        Err(ConfigError::invalid(
+            "node agents need the authorizer Node: add it",
+        ))
     }
 
     pub(super) fn current(&self) -> Arc<[Mode]> {

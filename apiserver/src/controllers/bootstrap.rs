@@ -17,8 +17,7 @@ use tokio::sync::watch;
 
 use super::context::ControllerContext;
 use super::kubernetes_endpoints::{self, EndpointsObject, ServerAddresses, ServerProber};
-use super::service_cidrs;
-use super::{flow_control, rbac};
+use super::{flow_control, legacy_agents, rbac, service_cidrs};
 use crate::error::Result;
 use crate::request::options::server_write_options;
 use crate::request::user::server_user;
@@ -80,6 +79,7 @@ pub(crate) async fn run(
     ctx: ControllerContext,
     advertise: Arc<ServerAddresses>,
     mut network: watch::Receiver<Option<ServiceNetwork>>,
+    is_standalone: bool,
 ) {
     let known = network.wait_for(Option::is_some).await.map(|n| n.clone());
     // The sender is dropped without a value only when the server stops.
@@ -88,6 +88,7 @@ pub(crate) async fn run(
             ctx,
             advertise,
             network,
+            is_standalone,
         }
         .run()
         .await;
@@ -99,6 +100,8 @@ struct BootstrapController {
     ctx: ControllerContext,
     advertise: Arc<ServerAddresses>,
     network: ServiceNetwork,
+    /// Leaves out the objects that kube-apiserver does not create.
+    is_standalone: bool,
 }
 
 /// What a server remembers about the endpoints of the `kubernetes` Service while it leads.
@@ -175,9 +178,11 @@ impl BootstrapController {
         self.ensure_service_cidr().await?;
         self.ensure_namespaces().await?;
         rbac::ensure_default_roles(&self.ctx).await?;
-        for (plural, object) in super::legacy_agents::missing_objects(&self.ctx.storage).await? {
-            self.ensure_object((kontiki_registry::rbac::GROUP, plural), "", object)
-                .await?;
+        if !self.is_standalone {
+            for (plural, object) in legacy_agents::missing_objects(&self.ctx.storage).await? {
+                self.ensure_object((kontiki_registry::rbac::GROUP, plural), "", object)
+                    .await?;
+            }
         }
         flow_control::ensure_defaults_and_status(&self.ctx).await?;
         self.ensure_system_objects().await?;
@@ -198,6 +203,9 @@ impl BootstrapController {
 
     /// Creates the cluster DNS Service. Every node answers DNS queries on its cluster IP.
     async fn ensure_dns_service(&self) -> Result<()> {
+        if self.is_standalone {
+            return Ok(());
+        }
         self.ensure_object(("", "services"), "kube-system", self.dns_service())
             .await
             .map(drop)
@@ -278,12 +286,11 @@ impl BootstrapController {
             self.ensure_object(("scheduling.k8s.io", "priorityclasses"), "", object)
                 .await?;
         }
-        self.ensure_object(
-            ("storage.k8s.io", "storageclasses"),
-            "",
-            default_storage_class(),
-        )
-        .await?;
+        if !self.is_standalone {
+            let resource = ("storage.k8s.io", "storageclasses");
+            self.ensure_object(resource, "", default_storage_class())
+                .await?;
+        }
         self.ensure_service_cidr().await?;
         self.ensure_object(("", "services"), "default", self.kubernetes_service())
             .await?;

@@ -16,6 +16,7 @@ use super::router::Router;
 use crate::authn::credentials;
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
+use crate::request::user::server_user;
 use crate::util::shutdown::Shutdown;
 use crate::util::tls::parse_chain;
 
@@ -61,13 +62,29 @@ impl LocalConnector {
             is_revoked: false,
             connection: None,
         };
-        Ok(LocalConnection {
+        Ok(self.open(peer, client_key_id(Some(&chain))))
+    }
+
+    /// Connects as the API server's own user, for a process that has no client certificate.
+    pub fn connect_as_server(&self) -> LocalConnection {
+        let peer = Peer {
+            addr: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+            user: Some(server_user()),
+            expires: None,
+            is_revoked: false,
+            connection: None,
+        };
+        self.open(peer, None)
+    }
+
+    fn open(&self, peer: Peer, key_id: Option<String>) -> LocalConnection {
+        LocalConnection {
             server: self.clone(),
             peer: Arc::new(peer),
-            key_id: client_key_id(Some(&chain)),
+            key_id,
             streams: Semaphore::new(MAX_CONCURRENT_STREAMS as usize),
             turns: Arc::new(Semaphore::new(MAX_STARTING_REQUESTS)),
-        })
+        }
     }
 }
 

@@ -99,11 +99,8 @@ impl Parts {
             front_proxy_cert,
             security.is_sandbox,
         ));
-        let issuer = Arc::new(TokenIssuer::new(
-            env.clone(),
-            storage.clone(),
-            config.issuers,
-        ));
+        let issuer = TokenIssuer::new(env.clone(), storage.clone(), config.issuers);
+        let issuer = Arc::new(issuer.with_fixed_keys(security.token_keys.clone()));
         let authenticator = Arc::new(Authenticator {
             env: env.clone(),
             storage: storage.clone(),

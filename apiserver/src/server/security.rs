@@ -12,12 +12,12 @@ use crate::admission::settings::{AdmissionSettings, Plugins};
 use crate::audit::backend::{AuditBackend, AuditSettings};
 use crate::authn::config::Authenticators;
 use crate::authn::oidc::provider::OidcSettings;
+use crate::authn::service_account::signing_keys::KeySet;
 use crate::authn::webhook::{TokenWebhook, TokenWebhookSettings};
 use crate::authz::config::{AuthorizationSettings, Modes};
 use crate::certificates::signer::{CsrSigner, ReloadableSigner, SigningSettings};
 use crate::egress::tls::ClientIdentity;
-use crate::error::ConfigError;
-use crate::error::StartError;
+use crate::error::{ConfigError, StartError};
 use crate::filters::flow_control::controller::{FlowControlSettings, FlowController};
 use crate::storage::encryption::keyring::Keyring;
 use crate::storage::encryption::providers::KeyNames;
@@ -48,6 +48,9 @@ pub struct SecuritySettings {
     pub kubelet_insecure_tls: bool,
     /// Restricts the cipher suites of TLS 1.2. An empty list leaves only TLS 1.3.
     pub tls12_suites: Option<Vec<SupportedCipherSuite>>,
+    /// Whether the server does only what kube-apiserver does. It then runs none of
+    /// kube-controller-manager's loops, and creates no default StorageClass or DNS Service.
+    pub is_standalone: bool,
 }
 
 /// The security components of one server, built from [`SecuritySettings`] after their files were
@@ -75,6 +78,8 @@ pub struct SecurityConfig {
     /// Whether the store is a copy of another cluster's. The server then skips admission webhooks,
     /// and connects to no address that the objects name, other than those of local nodes.
     pub is_sandbox: bool,
+    pub(super) is_standalone: bool,
+    pub(super) token_keys: Option<Arc<KeySet>>,
 }
 
 impl SecurityConfig {
@@ -87,6 +92,7 @@ impl SecurityConfig {
             reject_anonymous: settings.reject_anonymous,
             kubelet_insecure_tls: settings.kubelet_insecure_tls,
             tls12_suites: settings.tls12_suites,
+            is_standalone: settings.is_standalone,
             flow_controller: Arc::new(FlowController::new(settings.flow_control)),
             keyring: Arc::new(
                 Keyring::open(settings.encryption).map_err(setting_error("encryption at rest"))?,
@@ -124,6 +130,10 @@ impl SecurityConfig {
             let modes = Modes::open(authorization).await;
             config.authorizers = Arc::new(modes.map_err(setting_error("authorization"))?);
         }
+        if !settings.is_standalone {
+            let checked = config.authorizers.check_serves_nodes();
+            checked.map_err(setting_error("authorization"))?;
+        }
         if let Some(audit) = settings.audit {
             config.audit = Some(Arc::new(
                 AuditBackend::open(audit)
@@ -149,6 +159,22 @@ impl SecurityConfig {
     /// the server presents its own. It takes effect when certificates are next loaded.
     pub fn set_front_proxy(&self, identity: Option<ClientIdentity>) {
         self.front_proxy.send_replace(identity);
+    }
+
+    /// Uses these keys for service account tokens, instead of the rotating ones in the store. Each
+    /// public key is a `SubjectPublicKeyInfo` in DER.
+    ///
+    /// # Errors
+    /// Fails if the type of a key is not supported.
+    pub fn set_token_keys(
+        &mut self,
+        signing_key_pem: &str,
+        public_keys: &[Vec<u8>],
+    ) -> Result<(), StartError> {
+        let keys = KeySet::fixed(signing_key_pem, public_keys).map_err(ConfigError::invalid);
+        let keys = keys.map_err(setting_error("the service account keys"))?;
+        self.token_keys = Some(Arc::new(keys));
+        Ok(())
     }
 
     pub(super) fn set_signer(&self, settings: SigningSettings) -> Result<(), StartError> {

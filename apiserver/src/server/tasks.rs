@@ -22,6 +22,20 @@ use crate::history::recorder;
 use crate::storage::encryption::rotation;
 use crate::{audit, authn};
 
+/// The tasks that kube-apiserver does not have. Most belong to kube-controller-manager.
+const NOT_STANDALONE: [&str; 10] = [
+    "bootstrap-tokens",
+    "certificates",
+    "cluster-roles",
+    "pod-certificates",
+    "policy-types",
+    "service-cidrs",
+    "storage-migration",
+    "token-secrets",
+    "trust-bundle",
+    "webhook-probe",
+];
+
 /// Spawns the background tasks. One that panics is started again.
 pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
     let spawn = |(index, (name, task))| {
@@ -40,6 +54,7 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
     all_tasks(parts)
         .into_iter()
         .enumerate()
+        .filter(|(_, (name, _))| !(parts.security.is_standalone && NOT_STANDALONE.contains(name)))
         .map(spawn)
         .collect()
 }
@@ -73,6 +88,7 @@ fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         ctx(),
         parts.advertise.clone(),
         parts.service_network.clone(),
+        security.is_standalone,
     );
     let token_secrets = TokenSecretController {
         ctx: ctx(),

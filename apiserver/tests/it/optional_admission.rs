@@ -28,6 +28,7 @@ fn settings(dir: &Path, plugins: &str, configuration: &str) -> SecuritySettings 
         admission: AdmissionSettings {
             plugins,
             config_file,
+            ..AdmissionSettings::default()
         },
         ..SecuritySettings::default()
     }

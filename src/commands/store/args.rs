@@ -114,7 +114,7 @@ impl FromArgMatches for StoreArgs {
 /// Returns the output of `etcd --version` if this binary was invoked that way. Scripts parse the
 /// version from its first line.
 pub(crate) fn etcd_version(argv: &[OsString]) -> Option<String> {
-    let is_requested = is_invoked_as_etcd(argv)
+    let is_requested = is_invoked_as(argv, "etcd")
         && argv
             .iter()
             .skip(1)
@@ -127,19 +127,22 @@ pub(crate) fn etcd_version(argv: &[OsString]) -> Option<String> {
     })
 }
 
-fn is_invoked_as_etcd(argv: &[OsString]) -> bool {
+fn is_invoked_as(argv: &[OsString], expected: &str) -> bool {
     let program = argv.first().map(std::path::Path::new);
     program
         .and_then(std::path::Path::file_name)
-        .is_some_and(|name| name == "etcd")
+        .is_some_and(|name| name == expected)
 }
 
-/// Rewrites the arguments for clap. If the binary was invoked as `etcd`, inserts the `store`
-/// command. For that command, also accepts Go's single-dash long flags.
+/// Rewrites the arguments for clap. If the binary was invoked as `etcd` or `kube-apiserver`, inserts
+/// the command that replaces it. For `store`, also accepts Go's single-dash long flags.
 pub(crate) fn normalize_args(argv: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut argv: Vec<OsString> = argv.into_iter().collect();
-    if is_invoked_as_etcd(&argv) {
+    if is_invoked_as(&argv, "etcd") {
         argv.insert(1, "store".into());
+    } else if is_invoked_as(&argv, "kube-apiserver") {
+        argv[0] = "kontiki".into();
+        argv.insert(1, "kube-apiserver".into());
     }
     if argv.get(1).is_some_and(|arg| arg == "store") {
         for arg in argv.iter_mut().skip(2) {

@@ -1,6 +1,7 @@
 //! Composes the components into the processes of a cluster.
 //!
 //! - `server`, `agent`, `witness`: assemble a process from its flags, and run it.
+//! - `standalone`: an API server by itself, in place of envtest's kube-apiserver.
 //! - `tasks`: a server's background tasks and graceful shutdown.
 //! - `store_runtime`: runs a store member on its own threads.
 //! - `local_client`: the in-process channel from a server's controllers to its API server.
@@ -16,6 +17,7 @@ pub mod fitness;
 mod local_client;
 pub mod memory;
 pub mod server;
+pub mod standalone;
 pub mod status;
 pub mod store_runtime;
 mod tasks;

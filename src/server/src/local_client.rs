@@ -27,6 +27,16 @@ pub(crate) fn with_local_server(config: ApiConfig, server: LocalServer) -> ApiCo
     }
 }
 
+/// Returns a config that never uses the network, and acts as the API server's own user.
+pub(crate) fn as_server(server: &LocalConnector) -> ApiConfig {
+    let connection = Arc::new(server.connect_as_server());
+    let channel = Channel::new(tower::service_fn(move |request| {
+        let connection = connection.clone();
+        async move { send_locally(&connection, request).await }
+    }));
+    ApiConfig::with_channels(vec![("https://localhost".into(), channel)])
+}
+
 struct LocalTransport {
     network: SharedTransport,
     server: LocalServer,
@@ -71,9 +81,7 @@ impl LocalChannel {
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, ChannelError> {
         if let Some(connection) = self.connection.get() {
-            let response = connection.send(request.map(axum::body::Body::new)).await;
-            let unavailable = |e| ChannelError::new(tonic::Status::unavailable(format!("{e}")));
-            return Ok(response.map_err(unavailable)?.map(Body::new));
+            return send_locally(connection, request).await;
         }
         let response = self.network.clone().oneshot(request).await?;
         if let Some(server) = self.server.get() {
@@ -83,4 +91,13 @@ impl LocalChannel {
         }
         Ok(response)
     }
+}
+
+async fn send_locally(
+    connection: &LocalConnection,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, ChannelError> {
+    let response = connection.send(request.map(axum::body::Body::new)).await;
+    let unavailable = |e| ChannelError::new(tonic::Status::unavailable(format!("{e}")));
+    Ok(response.map_err(unavailable)?.map(Body::new))
 }

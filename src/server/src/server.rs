@@ -47,7 +47,7 @@ use crate::tasks::ServerLifecycle;
 use crate::{diagnosis, witness};
 
 /// Number of keys that are reconciled concurrently.
-const CONTROLLER_WORKERS: usize = 8;
+pub(crate) const CONTROLLER_WORKERS: usize = 8;
 
 /// Time that the controllers, and then the reflectors, get to finish during shutdown. They stop
 /// first, because the client port serves for as long as the store runs.

@@ -47,6 +47,11 @@ pub(super) struct HardeningArgs {
 }
 
 impl HardeningArgs {
+    pub(super) fn disables(&self, plugin: &str) -> bool {
+        let mut disabled = self.disable_admission_plugins.iter();
+        disabled.any(|name| name.trim() == plugin)
+    }
+
     /// Fails if a flag states something that does not hold.
     pub(super) fn check(&self, admission: &AdmissionSettings) -> Result<()> {
         ensure!(

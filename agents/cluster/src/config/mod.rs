@@ -13,6 +13,7 @@
 //! - `kubelet`: the agent's other flags that the kubelet also has; part of `node_policy`.
 //! - `network`: the cluster's CIDRs and domain, and a node's pod network and DNS.
 //! - `tls`: the certificate flags that both have.
+//! - `kube_apiserver`: the flags of the API server for envtest, which has no configuration file.
 //! - `heading`: the headings in `--help`.
 //! - `file`: reads and writes `config.yaml`.
 //! - `check`: checks the files that a server's flags name.
@@ -27,6 +28,7 @@ pub mod file;
 mod hardening;
 pub(crate) mod heading;
 mod history;
+pub mod kube_apiserver;
 mod kubelet;
 pub mod machine;
 mod memory;

@@ -65,7 +65,7 @@ pub struct NetworkArgs {
     pub pod_network_backend: Option<Backend>,
 }
 
-fn parse_cidr(text: &str) -> Result<IpNet> {
+pub(super) fn parse_cidr(text: &str) -> Result<IpNet> {
     let network = cidr::parse(text.trim())
         .map_err(|error| anyhow!("{error}; expected a CIDR such as 10.42.0.0/16"))?;
     ensure!(

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::{ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{
     AdmissionSettings, AuditLogMode, AuditLogSettings, AuditSettings, AuditWebhookSettings,
@@ -331,8 +331,20 @@ impl SecurityArgs {
     /// Reads and validates all files that the flags refer to. The CSR signer must be neither `ca`
     /// nor a CA that the store trusts.
     pub async fn load(&self, ca: &Path, store: &StoreConfig) -> Result<SecurityConfig> {
-        self.load_with(self.signing_settings(ca, &store_cas(store))?)
-            .await
+        let signing = self.signing_settings(ca, &store_cas(store))?;
+        self.open(self.settings(signing)?).await
+    }
+
+    /// Like [`Self::load`], for an API server that runs without the rest of a control plane.
+    pub(super) async fn load_standalone(&self) -> Result<SecurityConfig> {
+        ensure!(
+            self.cluster_signing_cert_file.is_none(),
+            "--cluster-signing-cert-file is not supported here: no controller signs certificates"
+        );
+        let mut settings = self.settings(None)?;
+        settings.admission.skips_service_account = self.hardening.disables("ServiceAccount");
+        settings.is_standalone = true;
+        self.open(settings).await
     }
 
     /// Validates the files that the flags refer to, except a CSR signer in `pki_dir`, which the
@@ -347,10 +359,10 @@ impl SecurityArgs {
         } else {
             self.read_signer(&[])?
         };
-        self.load_with(signing).await.map(drop)
+        self.open(self.settings(signing)?).await.map(drop)
     }
 
-    async fn load_with(&self, signing: Option<SigningSettings>) -> Result<SecurityConfig> {
+    fn settings(&self, signing: Option<SigningSettings>) -> Result<SecuritySettings> {
         let token_webhook = self
             .token_webhook
             .as_deref()
@@ -363,7 +375,7 @@ impl SecurityArgs {
             });
         let seats =
             u64::from(self.max_requests_inflight) + u64::from(self.max_mutating_requests_inflight);
-        let settings = SecuritySettings {
+        Ok(SecuritySettings {
             reject_anonymous: !self.anonymous_auth,
             oidc: self.oidc_settings()?,
             authentication: self.authentication_config.clone(),
@@ -372,6 +384,7 @@ impl SecurityArgs {
             admission: AdmissionSettings {
                 plugins: self.enable_admission_plugins.clone(),
                 config_file: self.admission_control_config_file.clone(),
+                skips_service_account: false,
             },
             signing,
             flow_control: FlowControlSettings {
@@ -380,9 +393,13 @@ impl SecurityArgs {
             },
             audit: self.audit_settings()?,
             kubelet_insecure_tls: self.kubelet_insecure_tls,
+            is_standalone: false,
             tls12_suites: self.hardening.tls12_suites()?,
             encryption: self.encryption_provider_config.clone(),
-        };
+        })
+    }
+
+    async fn open(&self, settings: SecuritySettings) -> Result<SecurityConfig> {
         self.hardening.check(&settings.admission)?;
         Ok(SecurityConfig::open(settings).await?)
     }

@@ -7,10 +7,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::PublicKeyData as _;
 
-use crate::host::files::read_file;
 use crate::pki::ca::{CaKeyPair, FrontProxyCa};
 use crate::pki::certificate::{Certificate, format_time, unix_now};
 use crate::pki::foreign_key;
+use crate::pki::key_files::{read_blocks, read_public_keys};
 
 /// The file names of one distribution. A CA is a stem to which `.crt` and `.key` are appended.
 pub(super) struct Layout {
@@ -93,7 +93,7 @@ impl OldPki {
                 ca: read_ca(&dir, layout.front_proxy_ca)?,
                 user: layout.front_proxy_user.into(),
             },
-            token_keys: read_token_keys(&dir.join(layout.token_keys))?,
+            token_keys: read_public_keys(&dir.join(layout.token_keys))?,
             server_names: Certificate::read(&serving_cert)
                 .with_context(|| format!("cannot read the certificate {}", serving_cert.display()))?
                 .names,
@@ -113,15 +113,6 @@ impl OldPki {
 
 fn encode(block: &Pem) -> String {
     pem::encode_config(block, EncodeConfig::new().set_line_ending(LineEnding::LF))
-}
-
-/// Returns the blocks of a PEM file whose tag ends with `tag`. There is at least one.
-fn read_blocks(path: &Path, tag: &str) -> Result<Vec<Pem>> {
-    let mut blocks = pem::parse_many(read_file(path)?)
-        .with_context(|| format!("{} is not valid PEM", path.display()))?;
-    blocks.retain(|block| block.tag().ends_with(tag));
-    ensure!(!blocks.is_empty(), "{} contains no {tag}", path.display());
-    Ok(blocks)
 }
 
 /// Reads a CA's key, and the certificate for that key. The certificate file may be a bundle.
@@ -156,15 +147,4 @@ fn read_ca(dir: &Path, stem: &str) -> Result<CaKeyPair> {
         cert_file.display(),
         key_file.display()
     )
-}
-
-/// Reads public keys, or derives them from private keys, as kube-apiserver does.
-fn read_token_keys(path: &Path) -> Result<Vec<Vec<u8>>> {
-    let public_key = |block: Pem| match block.tag() {
-        "PUBLIC KEY" => Ok(block.into_contents()),
-        _ => foreign_key::parse(&block).map(|key| key.subject_public_key_info()),
-    };
-    let keys = read_blocks(path, "KEY")?.into_iter().map(public_key);
-    keys.collect::<Result<_>>()
-        .with_context(|| format!("cannot use {}", path.display()))
 }

@@ -4,7 +4,7 @@
 //! - `certificate`: keys, CSRs, and when a certificate is due for renewal.
 //! - `rotation_step`: the progress of CA rotations.
 //! - `ca`: the four CAs of an installed cluster, their rotation, and certificate signing.
-//! - `foreign_key`: private keys in the formats of kubeadm and k3s.
+//! - `foreign_key`, `key_files`: private keys in the formats of kubeadm and k3s.
 //! - `ca_pin`: verifies a server by the hash of its CA certificate.
 //! - `token`: join tokens.
 //! - `epoch`: tells a recovered or restored cluster from the one that it supersedes.
@@ -16,6 +16,7 @@ pub(crate) mod ca_pin;
 pub mod certificate;
 pub(crate) mod epoch;
 pub(crate) mod foreign_key;
+pub(crate) mod key_files;
 pub mod leaf;
 pub mod local_ca;
 pub mod profile;

@@ -57,6 +57,8 @@ use crate::status::Status;
 pub struct Config {
     pub pod_security: pod_security::Config,
     pub optional: Vec<optional::Plugin>,
+    /// Turns the plugin `ServiceAccount` off.
+    pub skips_service_account: bool,
 }
 
 /// The objects that the API server must read before it can run admission for a request.
@@ -155,6 +157,7 @@ pub fn required_objects(
     };
     let is_resize = is_pod_subresource("resize");
     let is_new_pod = is_core_kind("Pod") && old.is_none();
+    let adds_containers = is_new_pod || is_pod_subresource("ephemeralcontainers");
     let spec_field = |field: &str| obj["spec"][field].as_str().map(String::from);
     let pods_in_namespace = old
         .filter(|old| {
@@ -164,7 +167,7 @@ pub fn required_objects(
         .map(|old| str_at(old, &["metadata", "name"]).into());
     RequiredObjects {
         namespace: req.resource_type.namespaced,
-        service_account: (is_new_pod || is_pod_subresource("ephemeralcontainers"))
+        service_account: (adds_containers && !config.skips_service_account)
             .then(|| pod::service_account_name(obj).to_string()),
         runtime_class: is_new_pod.then(|| spec_field("runtimeClassName")).flatten(),
         node: (is_new_pod || is_resize)

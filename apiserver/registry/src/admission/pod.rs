@@ -38,10 +38,12 @@ pub fn admit_create(
     pod: &mut Value,
     related: &RelatedObjects<'_>,
 ) -> Result<(), Status> {
-    if is_mirror(pod) {
-        check_mirror(req, pod)?;
-    } else {
-        admit_service_account(req, pod, related.service_account)?;
+    if !related.config.skips_service_account {
+        if is_mirror(pod) {
+            check_mirror(req, pod)?;
+        } else {
+            admit_service_account(req, pod, related.service_account)?;
+        }
     }
     priority::resolve_priority(req, pod, related.priority_classes)?;
     admit_runtime_class(req, pod, related.runtime_class)?;
@@ -60,6 +62,9 @@ pub(super) fn validate_create(
     related: &RelatedObjects<'_>,
 ) -> Result<(), Status> {
     check_overhead(req, pod, related.runtime_class)?;
+    if related.config.skips_service_account {
+        return Ok(());
+    }
     if is_mirror(pod) {
         return check_mirror(req, pod);
     }

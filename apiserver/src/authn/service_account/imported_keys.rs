@@ -26,7 +26,7 @@ pub(crate) struct ImportedKey {
 
 impl ImportedKey {
     /// Parses a `SubjectPublicKeyInfo`. Returns `None` unless it is an RSA, P-256 or P-384 key.
-    fn from_der(der: &[u8]) -> Option<Self> {
+    pub(super) fn from_der(der: &[u8]) -> Option<Self> {
         let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let (algorithm, key, mut jwk) = match info.parsed().ok()? {

@@ -49,6 +49,12 @@ impl TokenIssuer {
         }
     }
 
+    /// Uses `keys`, if any, instead of those in the store.
+    pub(crate) fn with_fixed_keys(mut self, keys: Option<Arc<KeySet>>) -> Self {
+        self.keys.fixed = keys;
+        self
+    }
+
     /// Returns the `iss` claim for new tokens.
     pub(crate) fn name(&self) -> &str {
         self.names.first().map_or(DEFAULT_ISSUER, String::as_str)

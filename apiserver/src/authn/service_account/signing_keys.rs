@@ -59,13 +59,15 @@ pub(crate) struct SigningKey {
     point: Vec<u8>,
 }
 
-/// Why a stored signing key cannot be used.
+/// Why a key cannot be used.
 #[derive(Debug, thiserror::Error)]
-enum InvalidKey {
+pub(crate) enum InvalidKey {
     #[error(transparent)]
     Pem(#[from] rcgen::Error),
     #[error("the key must use the P-256 curve")]
     WrongCurve,
+    #[error("a public key must be an RSA, P-256 or P-384 key")]
+    UnsupportedPublicKey,
 }
 
 impl SigningKey {
@@ -169,6 +171,28 @@ pub(crate) struct KeySet {
 }
 
 impl KeySet {
+    /// Creates a set from an administrator's keys, with the IDs that kube-apiserver gives them.
+    pub(crate) fn fixed(
+        signing_key_pem: &str,
+        public_keys: &[Vec<u8>],
+    ) -> Result<Self, InvalidKey> {
+        let mut signing_key = SigningKey::from_pem(0, signing_key_pem)?;
+        let mut imported = Vec::new();
+        for der in public_keys {
+            let key = ImportedKey::from_der(der).ok_or(InvalidKey::UnsupportedPublicKey)?;
+            if der.ends_with(&signing_key.point) {
+                signing_key.id = key.id;
+            } else {
+                imported.push(key);
+            }
+        }
+        Ok(Self {
+            keys: vec![signing_key],
+            imported,
+            ..Self::default()
+        })
+    }
+
     /// Finds a key that is not retired.
     pub(crate) fn find(&self, id: &str) -> Option<PublicKey<'_>> {
         self.keys
@@ -239,6 +263,8 @@ impl KeySet {
 /// This server's cache of the signing keys.
 #[derive(Default)]
 pub(crate) struct KeyCache {
+    /// Replaces the keys in the store, and is never rotated.
+    pub(super) fixed: Option<Arc<KeySet>>,
     cached: RwLock<(Arc<KeySet>, Option<MonoTime>)>,
     /// Counts the calls to `refresh`.
     refresh_requests: AtomicU64,
@@ -259,6 +285,9 @@ impl KeyCache {
     /// Returns the cached keys, and reloads them if they have expired. Falls back to the expired
     /// keys if the store is unavailable or another reload is in progress.
     pub(crate) async fn get(&self, kv: &dyn Kv, env: &dyn Env) -> Arc<KeySet> {
+        if let Some(fixed) = &self.fixed {
+            return fixed.clone();
+        }
         let (key_set, loaded_at) = self.snapshot();
         if loaded_at.is_some_and(|loaded_at| env.now_mono().since(loaded_at) < KEY_CACHE_TTL) {
             return key_set;
@@ -273,6 +302,9 @@ impl KeyCache {
 
     /// Reads the current keys from the store. Callers that arrive during a read share the next one.
     pub(crate) async fn refresh(&self, kv: &dyn Kv, env: &dyn Env) -> Result<Arc<KeySet>, KvError> {
+        if let Some(fixed) = &self.fixed {
+            return Ok(fixed.clone());
+        }
         let ticket = self.refresh_requests.fetch_add(1, Ordering::SeqCst) + 1;
         let mut served = self.refresh_lock.lock().await;
         if *served >= ticket {
@@ -291,7 +323,7 @@ impl KeyCache {
         env: &dyn Env,
     ) -> Result<Arc<KeySet>, KvError> {
         let key_set = self.get(kv, env).await;
-        if !key_set.needs_rotation(now_secs(env)) {
+        if self.fixed.is_some() || !key_set.needs_rotation(now_secs(env)) {
             return Ok(key_set);
         }
         let key_set = self.refresh(kv, env).await?;

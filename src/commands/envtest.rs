@@ -1,0 +1,49 @@
+//! `kontiki envtest`: prepares a directory for `KUBEBUILDER_ASSETS`.
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+
+/// The programs that this binary acts as when it is invoked under their names.
+const REPLACED: [&str; 2] = ["etcd", "kube-apiserver"];
+
+pub(crate) fn run(dir: &Path) -> Result<()> {
+    // `go test` runs each package in its own directory.
+    let dir = std::path::absolute(dir)?;
+    let binary = std::env::current_exe().context("cannot find this binary")?;
+    for path in REPLACED.map(|name| dir.join(name)) {
+        ensure!(
+            path.is_symlink() || !path.exists(),
+            "{} already exists and is not a link: choose another directory",
+            path.display()
+        );
+    }
+    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    for name in REPLACED {
+        link(&binary, &dir, name)?;
+    }
+    if !dir.join("kubectl").exists() {
+        match find_kubectl() {
+            Some(kubectl) => link(&kubectl, &dir, "kubectl")?,
+            None => eprintln!("warning: kubectl is not in PATH, so a suite that runs it will fail"),
+        }
+    }
+    println!("{}", dir.display());
+    Ok(())
+}
+
+fn find_kubectl() -> Option<PathBuf> {
+    let path = std::env::var_os("PATH")?;
+    let mut candidates = std::env::split_paths(&path).map(|dir| dir.join("kubectl"));
+    candidates.find(|file| file.is_absolute() && file.is_file())
+}
+
+/// Replaces the link atomically, because a suite may be using the directory.
+fn link(target: &Path, dir: &Path, name: &str) -> Result<()> {
+    let path = dir.join(name);
+    tempfile::Builder::new()
+        .make_in(dir, |temporary| symlink(target, temporary))
+        .and_then(|link| Ok(link.persist(&path)?))
+        .with_context(|| format!("cannot create {}", path.display()))
+}

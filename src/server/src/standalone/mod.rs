@@ -1,0 +1,98 @@
+//! The binary invoked as `kube-apiserver`: an API server on a store in another process, as
+//! controller-runtime's envtest starts it.
+//!
+//! - `controllers`: the controllers that a test suite can turn on.
+//! - `switches`: checks `--feature-gates` and `--runtime-config`.
+//! - `remote_store`: the connection to the store, and its compaction.
+
+mod controllers;
+mod remote_store;
+mod switches;
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::future::LocalBoxFuture;
+use kontiki_apiserver::{ApiConfig, ApiServer};
+use kontiki_base::env::Env;
+use kontiki_cluster::config::check::load_static_tokens;
+use kontiki_cluster::config::kube_apiserver::{CONTROLLERS_VARIABLE, KubeApiserverArgs};
+use kontiki_cluster::lifecycle::network::service_network;
+use kontiki_control::cluster_network::ClusterNetwork;
+use kontiki_proto::env::{SystemEnv, watch_termination};
+
+use self::remote_store::RemoteStore;
+
+/// Runs the API server until the process is terminated.
+pub fn run(args: KubeApiserverArgs) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(serve(args))
+}
+
+async fn serve(args: KubeApiserverArgs) -> Result<()> {
+    let mut termination = pin!(watch_termination());
+    check_variables()?;
+    switches::check_feature_gates(&args.feature_gates)?;
+    switches::check_runtime_config(&args.runtime_config)?;
+    let selected = controllers::select(&args.controllers)?;
+    let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
+    let store = Arc::new(RemoteStore::new(&args.etcd_servers, env.clone())?);
+    let config = api_config(&args, store.clone(), env.clone()).await?;
+    tokio::select! {
+        reached = store.wait_until_reachable() => reached?,
+        () = &mut termination => return Ok(()),
+    }
+    let api = ApiServer::start(config)
+        .await
+        .context("cannot start the API server")?;
+    let outcome = tokio::select! {
+        () = termination => Ok(()),
+        never = store.compact_periodically() => match never {},
+        Err(error) = controllers::run(selected, &api, env) => Err(error),
+    };
+    api.shutdown().await;
+    outcome
+}
+
+/// With a misspelled variable, a suite would pass without testing what it is meant to.
+fn check_variables() -> Result<()> {
+    for (name, _) in std::env::vars_os() {
+        let name = name.to_string_lossy();
+        ensure!(
+            !name.starts_with("KONTIKI_ENVTEST_") || name == CONTROLLERS_VARIABLE,
+            "unknown environment variable {name}: only {CONTROLLERS_VARIABLE} is supported"
+        );
+    }
+    Ok(())
+}
+
+async fn api_config(
+    args: &KubeApiserverArgs,
+    store: Arc<RemoteStore>,
+    env: Arc<dyn Env>,
+) -> Result<ApiConfig> {
+    let network = ClusterNetwork {
+        service_cidrs: args.service_cidrs()?,
+        ..ClusterNetwork::default()
+    };
+    let tokens = args.token_auth_file.as_deref().map(load_static_tokens);
+    Ok(ApiConfig {
+        kv: store,
+        env,
+        listen: args.listen_address(),
+        tls: args.load_tls()?,
+        node_client: None,
+        service_network: service_network(&network).known(),
+        node_ports: args.service_node_port_range,
+        advertise: vec![args.advertised_address()],
+        tokens: tokens.transpose()?.unwrap_or_default(),
+        issuers: args.service_account_issuer.clone(),
+        security: args.load_security().await?,
+        history: None,
+        extra_routes: None,
+        extra_metrics: None,
+        extra_checks: Vec::new(),
+        client_memory: crate::memory::standalone_client_memory(),
+        server_name: "kube-apiserver".into(),
+    })
+}
