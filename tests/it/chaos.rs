@@ -233,6 +233,28 @@ fn operator_in_a_pod_is_killed_after_its_write() {
     );
 }
 
+/// Returns the error for a plan file that has these lines after its name.
+fn plan_error(lines: &str) -> String {
+    let dir = dir_with(&[("plan.yaml", &format!("name: a\n{lines}"))]);
+    let mut command = Command::new(kontiki_binary());
+    command.args(["chaos", "plan", "plan.yaml"]);
+    let output = run(command.current_dir(dir.path()), TIMEOUT);
+    assert!(!output.success, "{output:?}");
+    output.stderr
+}
+
+#[test]
+fn plan_with_a_duplicate_key_is_refused() {
+    for (lines, key) in [
+        ("probes: []\nprobes: []", "probes"),
+        ("topology: {nodes: 1, nodes: 2}", "nodes"),
+    ] {
+        let error = plan_error(lines);
+        let expected = format!("duplicate entry with key {key:?}");
+        assert!(error.contains(&expected), "{error}");
+    }
+}
+
 /// Runs `kontiki chaos real --target` on the cluster of another test.
 pub(crate) fn assert_target_run_injects_and_cleans_up(cluster: &Cluster) {
     let kubeconfig = cluster.file("kubeconfig");

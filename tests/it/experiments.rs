@@ -454,6 +454,7 @@ fn experiment_needs_rights_and_stays_in_its_namespace() {
         "--max-experiment-pods",
     );
     assert_fails_with(&inject(&cluster, "pod-pause -n team"), "simulated");
+    assert_fails_with(&inject(&cluster, "delay by=1s by=2s"), "conflicts with");
     let outside = || kubectl(&cluster, "get pods -o name").expect_ok();
     let before = outside();
     create(&delete_pods(json!({"count": 20}))).expect_ok();

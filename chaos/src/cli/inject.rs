@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use kontiki_client::kube::{KubeClient, Method, StatusError};
 use kontiki_cluster::client::select::KubeArgs;
@@ -100,7 +100,11 @@ fn parse_parameters(parameters: &[String]) -> Result<Value> {
             fields = parent
                 .with_context(|| format!("{parameter:?} conflicts with another parameter"))?;
         }
-        fields.insert(name.to_owned(), parse_value(value));
+        let previous = fields.insert(name.to_owned(), parse_value(value));
+        ensure!(
+            previous.is_none(),
+            "{parameter:?} conflicts with another parameter"
+        );
     }
     Ok(all.into())
 }

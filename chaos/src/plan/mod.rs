@@ -556,9 +556,11 @@ impl Plan {
     /// # Errors
     /// Fails if the text is not YAML or a field is invalid. The error names the field.
     pub fn parse(text: &str) -> Result<Self, PlanError> {
-        let mut value: serde_json::Value = kontiki_proto::settings_file::parse_yaml(text)
-            .map_err(|e| PlanError::Yaml(e.to_string()))?
-            .unwrap_or_default();
+        // Unlike a JSON value, a YAML value rejects duplicate keys.
+        let document: Option<yaml_serde::Value> = kontiki_proto::settings_file::parse_yaml(text)
+            .map_err(|e| PlanError::Yaml(e.to_string()))?;
+        let mut value =
+            serde_json::to_value(document).map_err(|e| PlanError::Yaml(e.to_string()))?;
         let (application, positions) = Application::extract(&mut value)?;
         let parsed = serde_path_to_error::deserialize(value).map_err(|e| {
             let path = e.path().to_string();
