@@ -255,6 +255,26 @@ fn plan_with_a_duplicate_key_is_refused() {
     }
 }
 
+#[test]
+fn plan_error_names_the_file_and_a_valid_value() {
+    for (lines, expected) in [
+        (
+            "probes: [{name: p, check: {command: [ls]}, during: {success: 0.99}}]",
+            "a percentage as an integer, such as 99",
+        ),
+        (
+            "schedule: [{when: {at: 1s}, fault: {loss: {percent: 0.07}}}]",
+            "a percentage as an integer, such as 7",
+        ),
+        ("topology: {servers: -1}", "an integer from 0 to 255"),
+        ("manifests: [missing.yaml]", "manifests[0]: cannot read"),
+    ] {
+        let error = plan_error(lines);
+        assert!(error.contains("error: plan.yaml: "), "{error}");
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
 /// Runs `kontiki chaos real --target` on the cluster of another test.
 pub(crate) fn assert_target_run_injects_and_cleans_up(cluster: &Cluster) {
     let kubeconfig = cluster.file("kubeconfig");

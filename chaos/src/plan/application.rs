@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::fault::Fault;
-use super::{Plan, PlanError};
+use super::{Plan, PlanError, explain_integer};
 
 const OWN_KEYS: [&str; 3] = ["images", "manifests", "probes"];
 
@@ -131,10 +131,9 @@ impl Application {
         own.insert("schedule".into(), own_entries.into());
         let application: Self =
             serde_path_to_error::deserialize(Value::Object(own)).map_err(|e| {
-                positions.of_application(PlanError::field(
-                    e.path().to_string(),
-                    e.inner().to_string(),
-                ))
+                let field = e.path().to_string();
+                let reason = explain_integer(&field, &e.inner().to_string());
+                positions.of_application(PlanError::field(field, reason))
             })?;
         if !application.is_empty() && !plan.contains_key("workload") {
             plan.insert("workload".into(), json!({"kv": {"clients": 0}}));

@@ -31,6 +31,7 @@
 pub mod application;
 pub mod builtin;
 mod entries;
+mod error;
 pub mod fault;
 pub mod matrix;
 pub mod schedule;
@@ -48,6 +49,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use self::application::Application;
+pub use self::error::PlanError;
+pub(crate) use self::error::explain_integer;
 use self::fault::Fault;
 use crate::catalogue::MACHINE_FAULTS;
 
@@ -408,39 +411,6 @@ pub struct Coverage {
     pub elections: u32,
 }
 
-/// An error loading or validating a plan.
-#[derive(Debug, thiserror::Error)]
-pub enum PlanError {
-    #[error("cannot read {path}: {source}")]
-    File {
-        path: String,
-        #[source]
-        source: std::io::Error,
-    },
-    #[error("the plan is not valid YAML: {0}")]
-    Yaml(String),
-    /// A field has an invalid value.
-    #[error("{field}: {reason}")]
-    Field {
-        /// The field path, such as `schedule[2].for`.
-        field: String,
-        /// What is wrong, and which values are valid.
-        reason: String,
-    },
-    /// No built-in plan or file has this name. The second field lists the built-in plans.
-    #[error("unknown plan {0:?}: give the path of a plan file, or one of {1}")]
-    Unknown(String, String),
-}
-
-impl PlanError {
-    pub fn field(field: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self::Field {
-            field: field.into(),
-            reason: reason.into(),
-        }
-    }
-}
-
 fn is_zero(count: &u8) -> bool {
     *count == 0
 }
@@ -564,7 +534,7 @@ impl Plan {
         let (application, positions) = Application::extract(&mut value)?;
         let parsed = serde_path_to_error::deserialize(value).map_err(|e| {
             let path = e.path().to_string();
-            let mut reason = e.inner().to_string();
+            let mut reason = explain_integer(&path, &e.inner().to_string());
             if reason.ends_with("`budget`, `expect`") {
                 reason.push_str(", `images`, `manifests`, `probes`");
             }
@@ -592,8 +562,12 @@ impl Plan {
             path: path.display().to_string(),
             source,
         })?;
-        let mut plan = Self::parse(&text)?;
-        plan.application.resolve_paths(path)?;
+        let in_file = |error: PlanError| PlanError::InFile {
+            path: path.display().to_string(),
+            error: Box::new(error),
+        };
+        let mut plan = Self::parse(&text).map_err(in_file)?;
+        plan.application.resolve_paths(path).map_err(in_file)?;
         Ok(plan)
     }
 
