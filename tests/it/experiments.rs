@@ -464,6 +464,27 @@ fn experiment_needs_rights_and_stays_in_its_namespace() {
     )
     .expect_ok();
     assert_eq!(outside(), before);
+
+    fault_that_cannot_reach_its_node_is_invalid(&cluster);
+}
+
+fn fault_that_cannot_reach_its_node_is_invalid(cluster: &Cluster) {
+    let verdict = || {
+        let output = inject(cluster, "container-kill -l run=lost -o json");
+        let result: Value = serde_json::from_str(&output.stdout).expect(&output.stderr);
+        result["verdict"].clone()
+    };
+    assert_eq!(verdict(), "vacuous", "no pod matches");
+    // This node has no agent and no address.
+    let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "lost"}});
+    kubectl_with(cluster, "create", &node).expect_ok();
+    for line in [
+        r#"run lost --image=web:1 --overrides={"spec":{"nodeName":"lost"}}"#,
+        r#"patch pod lost --subresource=status -p {"status":{"phase":"Running"}}"#,
+    ] {
+        kubectl(cluster, line).expect_ok();
+    }
+    assert_eq!(verdict(), "invalid");
 }
 
 #[test]

@@ -38,6 +38,7 @@ struct Injector<'a> {
     /// Acts as the author.
     api: &'a Client,
     entry: &'a Entry,
+    entry_index: usize,
     index: usize,
     end: Duration,
 }
@@ -83,6 +84,7 @@ pub(super) async fn run(ctx: &RunContext, index: usize, planned: Injection) {
         client: &ctx.config.client,
         api: ctx.config.api(),
         entry: &ctx.config.spec.schedule[planned.entry],
+        entry_index: planned.entry,
         index,
         end: planned.end,
     };
@@ -163,7 +165,7 @@ impl Injector<'_> {
                 "no running pod in {namespace} matches {:?}",
                 target.selector
             );
-            return Err(InjectError::Unavailable(reason));
+            return Err(InjectError::NoTarget(reason));
         }
         let count = match target.count {
             Count::All => running.len(),
@@ -176,7 +178,7 @@ impl Injector<'_> {
             if evicted.is_empty() {
                 let reason = "no pod on the node can be evicted; a drain spares the pods of \
                               DaemonSets and those without a controller";
-                return Err(InjectError::Unavailable(reason.into()));
+                return Err(InjectError::NoTarget(reason.into()));
             }
             return Ok(evicted);
         }
@@ -209,7 +211,7 @@ impl Injector<'_> {
             Duration::ZERO
         };
         if self.ctx.now() >= self.end + grace {
-            let reason = "none was seen before its time was over, because the API was down or slow";
+            let reason = "its time passed without a hit, because the API was down or slow";
             let missed = Err(InjectError::Unavailable(reason.into())).into();
             return Vec::from_iter((self.saved_hits() == 0).then_some(missed));
         }
@@ -220,6 +222,22 @@ impl Injector<'_> {
                 join_all(pods.iter().map(|pod| self.hit_pod(target, pod))).await
             }
         }
+    }
+
+    /// Returns whether all other injections of this entry have ended without a hit.
+    fn is_last_attempt(&self) -> bool {
+        let run = self.ctx.state();
+        let planned = self.ctx.config.spec.injections(run.seed);
+        let has_missed = |index: usize| {
+            run.injections.iter().any(|other| {
+                other.index == index && other.state != InjectionState::Active && other.hits == 0
+            })
+        };
+        planned
+            .iter()
+            .enumerate()
+            .filter(|(index, other)| *index != self.index && other.entry == self.entry_index)
+            .all(|(index, _)| has_missed(index))
     }
 
     async fn finish(&self, outcome: Vec<Progress>) {
@@ -238,6 +256,13 @@ impl Injector<'_> {
                 .get_or_init(|| format!("a fault was refused: {reason}"));
             self.ctx.is_stopped.send_replace(true);
         }
+        // One failed attempt does not invalidate a run: another fault may have taken the node down.
+        let has_failed = hits == 0 && matches!(error, Some(InjectError::Unavailable(_)));
+        let state = if refused.is_some() || (has_failed && self.is_last_attempt()) {
+            InjectionState::Refused
+        } else {
+            InjectionState::Ended
+        };
         let effect = format!("{}: {hits}", self.entry.fault.info().hits);
         let now = millis(self.ctx.now());
         self.update(|status| {
@@ -247,7 +272,7 @@ impl Injector<'_> {
             } else {
                 status.end_ms.min(now)
             };
-            status.state = refused.map_or(InjectionState::Ended, |_| InjectionState::Refused);
+            status.state = state;
             status.message = match error {
                 Some(error) if refused.is_some() || hits == 0 => error.to_string(),
                 Some(error) => format!("{effect}; one target was missed: {error}"),
@@ -286,6 +311,9 @@ impl Injector<'_> {
                         FAST_INTERVAL
                     },
             );
+            if result.is_ok() && !progress.is_refused() {
+                progress.error = None;
+            }
             progress.add(result);
             let is_first_hit = progress.hits > 0 && self.saved_hits() == 0;
             self.update(|status| status.hits = status.hits.max(progress.hits));
@@ -435,7 +463,7 @@ impl Injector<'_> {
             );
         }
         let blocked = blocked.into_inner();
-        let blocked = blocked.map(|reason| Err(InjectError::Unavailable(reason)).into());
+        let blocked = blocked.map(|reason| Err(InjectError::NoTarget(reason)).into());
         blocked.into_iter().chain([progress]).collect()
     }
 

@@ -28,7 +28,10 @@ pub enum InjectError {
     /// The experiment's author may not inject it.
     #[error("{0}")]
     Denied(String),
-    /// A later attempt may succeed.
+    /// There is nothing that the fault could hit.
+    #[error("{0}")]
+    NoTarget(String),
+    /// The fault was not injected, or its effect is unknown. A later attempt may succeed.
     #[error("{0}")]
     Unavailable(String),
 }
