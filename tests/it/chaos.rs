@@ -162,6 +162,15 @@ fn probe_decides_the_verdict_of_a_plan_with_real_containers() {
     let junit = std::fs::read_to_string(dir.path().join("out/junit.xml")).unwrap();
     assert!(junit.contains("failed during a fault"), "{junit}");
     assert!(dir.path().join("out/pods/default_web_web.log").exists());
+
+    let report = read_report(dir.path());
+    let lanes = report["lanes"].as_array().unwrap();
+    let pod = lanes.iter().find(|lane| lane["group"] == "pod").unwrap();
+    assert_eq!(pod["spans"][0][0], 0, "the clock starts after the set-up");
+}
+
+fn read_report(dir: &Path) -> Value {
+    serde_json::from_slice(&std::fs::read(dir.join("out/report.json")).unwrap()).unwrap()
 }
 
 /// Returns a Deployment that runs the shell operator with this machine's programs.

@@ -105,6 +105,7 @@ impl HistoryWriter {
 fn record_time(record: &Record) -> Option<Nanos> {
     match record {
         Record::Invoke { at, .. } | Record::Return { at, .. } | Record::End { at } => Some(*at),
+        Record::Start { .. } => Some(0),
         Record::Op(op) => Some(op.ret),
         Record::Watch(w) => Some(w.at),
         Record::Sample(s) => Some(s.at),
@@ -235,6 +236,7 @@ impl HistoryBuilder {
         let history = &mut self.history;
         match record {
             Record::Header(header) => history.header = header,
+            Record::Start { wall_ms } => history.header.started_ms = wall_ms,
             Record::Invoke {
                 id,
                 client,

@@ -31,7 +31,7 @@ pub use record::{
 pub use usage::{Resource, UsageSample};
 
 /// Nanoseconds since the run started, on a monotonic clock shared by all clients, members and
-/// faults.
+/// faults. With real processes, everything that happens during the set-up has the time 0.
 pub type Nanos = u64;
 
 /// Key prefix of Kubernetes objects. Keys outside this prefix and [`INTERNAL_PREFIX`] belong to the

@@ -14,6 +14,8 @@ use crate::catalogue::{self, Damage};
 pub enum Record {
     /// Identifies the run. Always the first record.
     Header(Header),
+    /// The set-up has ended, and the run's clock starts. Replaces [`Header::started_ms`].
+    Start { wall_ms: i64 },
     /// A client sent a request.
     Invoke {
         /// The operation's ID, which the matching `Return` repeats.

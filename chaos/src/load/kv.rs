@@ -1,8 +1,8 @@
 //! Key-value workload: etcd v3 clients that run put, get, compare-and-swap and delete on a few keys
 //! through all members.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use super::dial::ServerPort;
 use super::etcd;
-use crate::history::{OpRequest, OpResponse, Recorder};
+use crate::history::{OpRequest, OpResponse, Record, Recorder};
 use crate::plan::{KvLoad, Mix, PlanRng};
 
 /// Prefix of all keys that the workload uses.
@@ -30,7 +30,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RunContext {
     /// The source of time.
     pub env: Arc<dyn Env>,
-    pub started_at: MonoTime,
+    /// Set by [`Self::start_clock`].
+    pub started_at: OnceLock<MonoTime>,
     /// When set, clients finish their current operation and stop.
     pub stop: AtomicBool,
     /// The members' client ports.
@@ -43,9 +44,20 @@ pub struct RunContext {
 }
 
 impl RunContext {
-    /// Returns the nanoseconds since the run started.
+    /// Ends the set-up and starts the run's clock, so that recorded times match those of the
+    /// schedule. Later calls do nothing.
+    pub fn start_clock(&self) {
+        if self.started_at.set(self.env.now_mono()).is_ok() {
+            let wall_ms = self.env.now_wall().0;
+            self.recorder.record(Record::Start { wall_ms });
+        }
+    }
+
+    /// Returns the nanoseconds since the clock started, or 0 during the set-up.
     pub fn now(&self) -> u64 {
-        u64::try_from(self.env.now_mono().since(self.started_at).as_nanos()).unwrap_or(u64::MAX)
+        self.started_at.get().map_or(0, |start| {
+            u64::try_from(self.env.now_mono().since(*start).as_nanos()).unwrap_or(u64::MAX)
+        })
     }
 }
 

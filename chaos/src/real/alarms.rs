@@ -1,6 +1,8 @@
 //! Finds panics and unexplained exits of the processes of a run, for the check `panic`, and failed
 //! assertions, for the check `invariant`.
 
+use std::time::Duration;
+
 use super::inject::Injector;
 use crate::history::{FaultOutcome, Nanos, Record};
 use crate::load::kv::RunContext;
@@ -49,7 +51,7 @@ pub(super) fn record_alarms(injector: &Injector, run: &RunContext) {
     for server in &injector.cluster.servers {
         let log = std::fs::read_to_string(&server.host.log).unwrap_or_default();
         for exit in server.process.unexpected_exits() {
-            let now = run.env.now_mono().since(run.started_at);
+            let now = Duration::from_nanos(run.now());
             let at = u64::try_from(now.saturating_sub(exit.at.elapsed()).as_nanos()).unwrap_or(0);
             if !is_expected(&exit.name, at) {
                 alarm(format!(

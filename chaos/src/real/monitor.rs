@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kontiki_base::env::Env;
 use kontiki_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use kontiki_proto::etcd::etcdserverpb::kv_client::KvClient;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -29,10 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// A member's status is recorded when its role or term changes, and at least this often.
 const MAX_SAMPLE_INTERVAL: Nanos = 500_000_000;
 
-/// Maximum number of read times kept per member. When it is exceeded, the older half is dropped.
-const MAX_READ_TIMES: usize = 1 << 20;
-
-/// The observed leaders, and the times at which each member served reads.
+/// The observed leaders, and how many reads each member has served.
 pub(crate) struct MemberMonitor {
     inner: Mutex<Inner>,
     poll_interval: Duration,
@@ -48,8 +44,8 @@ impl Default for MemberMonitor {
 struct Inner {
     /// The leader of each term, and when it was first observed.
     terms: BTreeMap<u64, (usize, Nanos)>,
-    /// When each member answered a linearizable read.
-    read_times: BTreeMap<usize, Vec<Nanos>>,
+    /// How many linearizable reads each member has answered.
+    reads: BTreeMap<usize, u64>,
     /// The last recorded status of each member.
     last_samples: BTreeMap<usize, MemberSample>,
 }
@@ -81,18 +77,8 @@ impl MemberMonitor {
             .collect()
     }
 
-    /// Returns the earliest time by which all these members had answered a linearizable read after
-    /// `from`.
-    pub(crate) fn all_served_after(&self, members: &[usize], from: Nanos) -> Option<Nanos> {
-        let inner = self.inner.lock();
-        let first_read = |member: &usize| {
-            let times = inner.read_times.get(member)?;
-            times.get(times.partition_point(|at| *at <= from)).copied()
-        };
-        members
-            .iter()
-            .map(first_read)
-            .try_fold(0, |latest, at| at.map(|at| latest.max(at)))
+    fn read_count(&self, member: usize) -> u64 {
+        self.inner.lock().reads.get(&member).copied().unwrap_or(0)
     }
 
     fn record_sample(&self, sample: MemberSample, recorder: &Recorder) {
@@ -113,13 +99,8 @@ impl MemberMonitor {
         }
     }
 
-    fn record_read(&self, member: usize, at: Nanos) {
-        let mut inner = self.inner.lock();
-        let times = inner.read_times.entry(member).or_default();
-        times.push(at);
-        if times.len() > MAX_READ_TIMES {
-            times.drain(..MAX_READ_TIMES / 2);
-        }
+    fn record_read(&self, member: usize) {
+        *self.inner.lock().reads.entry(member).or_default() += 1;
     }
 }
 
@@ -224,7 +205,7 @@ async fn poll_reads(
         let read = KvClient::new(connection.channel.clone()).range(range).await;
         connection.record_result(read.is_ok());
         if read.is_ok() {
-            monitor.record_read(member, run.now());
+            monitor.record_read(member);
         }
         run.env.sleep(monitor.poll_interval).await;
     }
@@ -261,19 +242,18 @@ async fn fetch_status(channel: &Channel) -> Option<MemberSample> {
 
 /// Waits until a member answers a linearizable read. Returns `false` on timeout.
 pub(crate) async fn wait_until_serving(
-    env: &dyn Env,
     run: &RunContext,
     monitor: &MemberMonitor,
     member: usize,
     max_wait: Duration,
 ) -> bool {
-    let from = run.now();
-    let deadline = from + u64::try_from(max_wait.as_nanos()).unwrap_or(u64::MAX);
-    while run.now() < deadline {
-        if monitor.all_served_after(&[member], from).is_some() {
+    let start = run.env.now_mono();
+    let reads = monitor.read_count(member);
+    while run.env.now_mono().since(start) < max_wait {
+        if monitor.read_count(member) > reads {
             return true;
         }
-        env.sleep(POLL_INTERVAL).await;
+        run.env.sleep(POLL_INTERVAL).await;
     }
     false
 }
@@ -307,6 +287,7 @@ pub(crate) async fn wait_until_voter(run: &RunContext, member: usize, max_wait: 
 #[cfg(test)]
 mod tests {
     use std::future::pending;
+    use std::sync::OnceLock;
     use std::sync::atomic::{AtomicBool, AtomicU32};
 
     use axum::routing::{any, post};
@@ -375,11 +356,10 @@ mod tests {
         );
         let env = Arc::new(SystemEnv::new());
         let recorder = Recorder::in_memory(Header::default());
-        let started_at = env.now_mono();
         let members = vec![port];
         let run = RunContext {
             env,
-            started_at,
+            started_at: OnceLock::new(),
             stop: AtomicBool::new(false),
             members,
             seed: 0,

@@ -2,8 +2,8 @@
 //! checks the history.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -147,7 +147,7 @@ pub(crate) async fn run(
         .with_context(|| format!("cannot write the history to {}", out_dir.display()))?;
     let run = Arc::new(RunContext {
         env: env.clone(),
-        started_at: env.now_mono(),
+        started_at: OnceLock::new(),
         stop: AtomicBool::new(false),
         members: cluster.store_ports(),
         seed: plan.seed,
@@ -222,6 +222,7 @@ async fn run_plan(
     let soak = plan.workload.soak.then(|| Soak::start(plan, &cluster, run));
     let mut soak = soak.transpose()?;
     let users = Box::pin(Users::start(plan, &cluster, run)).await?;
+    run.start_clock();
     let node_observers = NodeObservers::start(&plan.workload, &cluster, run)?;
     let tenants = Tenants::start(&plan.workload, &cluster, run)?;
     let begin = run.now();
@@ -349,8 +350,7 @@ async fn wait_for_servers(
 ) -> Result<()> {
     for (member, server) in cluster.servers.iter().enumerate() {
         if !monitor::wait_until_voter(run, member, STARTUP_TIMEOUT).await
-            || !monitor::wait_until_serving(run.env.as_ref(), run, monitor, member, STARTUP_TIMEOUT)
-                .await
+            || !monitor::wait_until_serving(run, monitor, member, STARTUP_TIMEOUT).await
         {
             bail!(
                 "{} is not serving after {} s; last lines of its log:\n{}",
@@ -549,9 +549,7 @@ async fn wait_for_convergence(
 ) -> Convergence {
     let start = run.env.now_mono();
     for (member, server) in injector.cluster.servers.iter().enumerate() {
-        if !monitor::wait_until_serving(run.env.as_ref(), run, monitor, member, CONVERGENCE_TIMEOUT)
-            .await
-        {
+        if !monitor::wait_until_serving(run, monitor, member, CONVERGENCE_TIMEOUT).await {
             let seconds = CONVERGENCE_TIMEOUT.as_secs();
             anyhow::bail!(
                 "{} is not serving {seconds} s after the last fault; last lines of its log:\n{}",

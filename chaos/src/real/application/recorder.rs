@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_agents::experiment::RunHost;
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::history::{
-    FaultOutcome, FaultRecord, HealRecord, LaneGroup, LaneRecord, LaneState, Nanos, Record,
+    FaultOutcome, FaultRecord, HealRecord, LaneGroup, LaneRecord, LaneState, Record,
 };
 use crate::load::kv::RunContext;
 use crate::plan::Plan;
@@ -31,8 +31,6 @@ pub(super) struct ExperimentRecorder {
     command_dir: Option<PathBuf>,
     /// The label of each entry of the schedule.
     labels: Vec<String>,
-    /// When the experiment started, on the history's clock.
-    start: OnceLock<Nanos>,
     recorded_injections: Mutex<BTreeSet<usize>>,
     /// The latest result of each probe.
     results: Mutex<BTreeMap<String, bool>>,
@@ -47,14 +45,13 @@ impl ExperimentRecorder {
             user_env,
             command_dir: plan.application.dir.clone(),
             labels: entries.map(label_of).collect(),
-            start: OnceLock::new(),
             recorded_injections: Mutex::default(),
             results: Mutex::default(),
             refusal: Notify::new(),
         }
     }
 
-    fn record_injection(&self, start: Nanos, injection: &InjectionStatus) {
+    fn record_injection(&self, injection: &InjectionStatus) {
         let message = injection.message.clone();
         let (outcome, prefix) = match injection.state {
             InjectionState::Refused => {
@@ -70,7 +67,7 @@ impl ExperimentRecorder {
             _ => (FaultOutcome::Installed { proof: message }, ""),
         };
         let id = FIRST_FAULT_ID + u32::try_from(injection.index).unwrap_or(0);
-        let at = start + injection.start_ms * 1_000_000;
+        let at = injection.start_ms * 1_000_000;
         let label = &self.labels[injection.entry];
         let pods: Vec<String> = injection.pods.iter().map(|pod| pod.name.clone()).collect();
         let targets = if pods.is_empty() {
@@ -92,7 +89,7 @@ impl ExperimentRecorder {
             outcome,
             ..FaultRecord::default()
         }));
-        let at = start + injection.end_ms * 1_000_000;
+        let at = injection.end_ms * 1_000_000;
         self.run.recorder.record(Record::Heal(HealRecord {
             id,
             at,
@@ -126,11 +123,11 @@ impl ExperimentRecorder {
 impl RunHost for ExperimentRecorder {
     fn save(&self, run: Run) -> BoxFuture<'_, ()> {
         // The runner first saves when it starts its clock.
-        let start = *self.start.get_or_init(|| self.run.now());
+        self.run.start_clock();
         let mut recorded = self.recorded_injections.lock();
         for injection in &run.injections {
             if injection.state != InjectionState::Active && recorded.insert(injection.index) {
-                self.record_injection(start, injection);
+                self.record_injection(injection);
             }
         }
         Box::pin(std::future::ready(()))

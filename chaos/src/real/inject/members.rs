@@ -106,14 +106,7 @@ impl Injector {
         server.process.enable();
         replaced?;
         if !monitor::wait_until_voter(&self.run, target, REJOIN_TIMEOUT).await
-            || !monitor::wait_until_serving(
-                self.run.env.as_ref(),
-                &self.run,
-                &self.monitor,
-                target,
-                REJOIN_TIMEOUT,
-            )
-            .await
+            || !monitor::wait_until_serving(&self.run, &self.monitor, target, REJOIN_TIMEOUT).await
         {
             return Err(InjectError::Unproven(format!(
                 "{} is not serving {} s after it was replaced",
@@ -256,14 +249,8 @@ impl Injector {
         server.process.enable();
         let flipped = flipped?;
         let starts = server.process.state().starts;
-        if monitor::wait_until_serving(
-            self.run.env.as_ref(),
-            &self.run,
-            &self.monitor,
-            *target,
-            CORRUPT_START_TIMEOUT,
-        )
-        .await
+        if monitor::wait_until_serving(&self.run, &self.monitor, *target, CORRUPT_START_TIMEOUT)
+            .await
         {
             return Ok(format!(
                 "{flipped}; the server is serving: it did not need the corrupt data, or received \

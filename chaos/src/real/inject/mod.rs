@@ -354,14 +354,8 @@ impl Injector {
     /// in its place.
     async fn release_budget(&self, reserved: &[usize]) {
         for server in reserved {
-            if !monitor::wait_until_serving(
-                self.run.env.as_ref(),
-                &self.run,
-                &self.monitor,
-                *server,
-                RECOVERY_TIMEOUT,
-            )
-            .await
+            if !monitor::wait_until_serving(&self.run, &self.monitor, *server, RECOVERY_TIMEOUT)
+                .await
             {
                 let name = &self.cluster.servers[*server].name;
                 super::progress::print_line(&format!(

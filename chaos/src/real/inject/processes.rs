@@ -206,14 +206,8 @@ impl Injector {
             };
             let old_pid = self.cluster.servers[*server].process.state().pid;
             proofs.push(self.stop(&single_target, duration).await);
-            if !monitor::wait_until_serving(
-                self.run.env.as_ref(),
-                &self.run,
-                &self.monitor,
-                *server,
-                RESTART_TIMEOUT,
-            )
-            .await
+            if !monitor::wait_until_serving(&self.run, &self.monitor, *server, RESTART_TIMEOUT)
+                .await
             {
                 return Err(InjectError::Unproven(format!(
                     "{} is not serving {} s after its restart",

@@ -27,8 +27,7 @@ impl Injector {
     }
 
     async fn is_serving_within(&self, server: usize, timeout: Duration) -> bool {
-        let env = self.run.env.as_ref();
-        monitor::wait_until_serving(env, &self.run, &self.monitor, server, timeout).await
+        monitor::wait_until_serving(&self.run, &self.monitor, server, timeout).await
     }
 
     /// Restarts a server gracefully, with changed arguments.

@@ -14,8 +14,8 @@ mod faults;
 mod load;
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -173,11 +173,10 @@ async fn run_workload(
             .with_context(|| format!("cannot write the history to {}", out.display()))?,
         None => Recorder::in_memory(header),
     };
-    let started_at = env.now_mono();
     let load = plan.workload.kv;
     let run = Arc::new(RunContext {
         env: env.clone(),
-        started_at,
+        started_at: OnceLock::new(),
         stop: AtomicBool::new(false),
         members: Vec::new(),
         seed: plan.seed,
@@ -194,6 +193,7 @@ async fn run_workload(
         elapsed.as_secs_f64()
     ));
     let start_revision = cluster.current_revision(namespace).await?;
+    run.start_clock();
     let mut clients = tokio::task::JoinSet::new();
     for id in 0..load.clients {
         clients.spawn(load::run_client(
