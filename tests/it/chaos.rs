@@ -284,6 +284,24 @@ fn plan_error_names_the_file_and_a_valid_value() {
     }
 }
 
+#[test]
+fn interrupted_run_is_invalid_and_has_a_report() {
+    if !have_root() {
+        return;
+    }
+    let plan = "{name: a, topology: {servers: 1, nodes: 0}, workload: {kv: {clients: 0}}}";
+    let dir = dir_with(&[("plan.yaml", plan)]);
+    let interrupt = "sh -c 'kill -INT $PPID; exec sleep 600'";
+    let line = format!("kontiki chaos real --plan plan.yaml --out out -- {interrupt}");
+    assert_prints(
+        &shell(dir.path(), &line),
+        &["report: out/report.html", "exit 2"],
+    );
+    let reasons = json!(["the run did not finish: interrupted"]);
+    assert_eq!(read_report(dir.path())["incomplete"], reasons);
+    assert_prints(&shell(dir.path(), "kontiki chaos check out"), &["exit 2"]);
+}
+
 /// Runs `kontiki chaos real --target` on the cluster of another test.
 pub(crate) fn assert_target_run_injects_and_cleans_up(cluster: &Cluster) {
     let kubeconfig = cluster.file("kubeconfig");

@@ -69,7 +69,7 @@ pub fn check(args: &CheckArgs) -> Result<CommandResult> {
     let has_unproved_fault = history
         .conclusion
         .is_some_and(|conclusion| !conclusion.unproved.is_empty());
-    let verdict = if has_unproved_fault {
+    let verdict = if has_unproved_fault || !data.ended {
         RunVerdict::Invalid
     } else {
         RunVerdict::Vacuous

@@ -15,6 +15,7 @@
 //! - `monitor`: polls the members' Raft status.
 //! - `target`: runs against an existing cluster instead.
 //! - `user_command`, `progress`: the user's command, and progress output.
+//! - `out_dir`: clears `--out`, and reports a run that did not finish.
 //! - `system`: host commands, processes and clean-up.
 
 mod alarms;
@@ -30,6 +31,7 @@ pub mod matrix;
 mod monitor;
 mod net;
 mod nodes;
+mod out_dir;
 pub(crate) mod progress;
 mod session;
 mod soak;
@@ -211,17 +213,8 @@ pub async fn collect_garbage(quiet: bool) -> Result<bool> {
     Ok(is_clean)
 }
 
-/// Starts a cluster, runs a plan on it and checks the history. Everything that the run creates on
-/// the machine is removed afterwards, even after Ctrl-C.
-///
-/// # Errors
-/// Fails if the run could not be carried out.
-pub async fn execute(
-    plan: &Plan,
-    config: &HarnessConfig,
-    options: RunOptions,
-) -> Result<RunOutcome> {
-    collect_garbage(true).await?;
+/// Fails if the plan cannot run with real processes on this machine.
+fn preflight(plan: &Plan, config: &HarnessConfig) -> Result<()> {
     anyhow::ensure!(
         !plan.workload.rush,
         "workload.rush is only available in simulation; `kontiki demo scale` runs a similar \
@@ -245,6 +238,24 @@ pub async fn execute(
     }
     if plan.has_real_containers() {
         application::preflight(plan, config)?;
+    }
+    Ok(())
+}
+
+/// Starts a cluster, runs a plan on it and checks the history. Everything that the run creates on
+/// the machine is removed afterwards, even after Ctrl-C.
+///
+/// # Errors
+/// Fails if the run could not be carried out.
+pub async fn execute(
+    plan: &Plan,
+    config: &HarnessConfig,
+    options: RunOptions,
+) -> Result<RunOutcome> {
+    collect_garbage(true).await?;
+    preflight(plan, config)?;
+    if let Some(out) = &options.out {
+        out_dir::clear(out)?;
     }
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let task_env = env.clone();
@@ -292,6 +303,9 @@ pub async fn execute(
             watchdog.shut_down();
             if let Err(leftovers) = removed {
                 eprintln!("cleanup is incomplete: {leftovers}");
+            }
+            if let Some(out) = &options.out {
+                out_dir::report_unfinished(out, &e);
             }
             return Err(e);
         }

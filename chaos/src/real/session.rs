@@ -19,7 +19,7 @@ use kontiki_proto::etcd::etcdserverpb::{HashKvRequest, RangeRequest, StatusReque
 use tokio::task::JoinSet;
 
 use super::alarms::record_alarms;
-use super::application::{Application, remove_diagnostics, save_diagnostics};
+use super::application::{Application, save_diagnostics};
 use super::cluster::node_journal::ClockAnchor;
 use super::cluster::{LocalCluster, MissingFeatures};
 use super::inject::Injector;
@@ -142,7 +142,6 @@ pub(crate) async fn run(
             && plan.leaves_deletions_to_controllers(),
         ..Header::default()
     };
-    remove_diagnostics(&out_dir)?;
     let recorder = Recorder::with_file(&out_dir, header)
         .with_context(|| format!("cannot write the history to {}", out_dir.display()))?;
     let run = Arc::new(RunContext {

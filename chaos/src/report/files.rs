@@ -7,6 +7,7 @@ use super::data::{COVERAGE_CHECK, CheckRow, ReportData};
 use super::junit::{Case, Status, Suite};
 use crate::check::{Outcome, counters, run_checks};
 use crate::history::History;
+use crate::history::file::HISTORY_FILE;
 
 const HTML_TEMPLATE: &str = include_str!("page.html");
 
@@ -35,6 +36,17 @@ pub fn write_reports(dir: &Path, history: &History, outcomes: &[Outcome]) -> io:
         serde_json::to_vec_pretty(&data).map_err(io::Error::other)?,
     )?;
     std::fs::write(dir.join(JUNIT_FILE), render_junit(&data))
+}
+
+/// Removes the history and the reports that an earlier run has left in `dir`.
+pub(crate) fn remove_history_and_reports(dir: &Path) -> io::Result<()> {
+    for name in [HISTORY_FILE, HTML_FILE, JSON_FILE, JUNIT_FILE] {
+        match std::fs::remove_file(dir.join(name)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Runs the checks on an in-memory history, and writes the history and its reports into `dir`.

@@ -25,9 +25,9 @@ use kontiki_control::plural::counted;
 use kontiki_proto::env::{SystemEnv, terminated};
 
 use super::args::RealArgs;
-use super::progress;
 use super::system::run_scope::RunScope;
 use super::system::watchdog::Watchdog;
+use super::{out_dir, progress};
 use crate::history::{Header, Recorder};
 use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: &RealArgs, kubeconfig: &Path) -> Result<CommandRes
     let cluster = ExternalCluster::from_kubeconfig(kubeconfig, env.clone()).await?;
     super::collect_garbage(true).await?;
     if let Some(out) = &args.out {
-        super::application::remove_diagnostics(out)?;
+        out_dir::clear(out)?;
     }
     let scope = RunScope::new(env.random_u64()).context("cannot create the run's directory")?;
     let watchdog = Watchdog::start(&scope).context("cannot start the watchdog process")?;
@@ -89,6 +89,9 @@ pub(crate) async fn run(args: &RealArgs, kubeconfig: &Path) -> Result<CommandRes
     };
     progress::clear_status();
     let cleanup = cluster.delete_namespace(&namespace).await;
+    if let (Err(error), Some(out)) = (&result, &args.out) {
+        out_dir::report_unfinished(out, error);
+    }
     if cleanup.is_ok() {
         watchdog.disarm(lease);
     }
