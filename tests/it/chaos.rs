@@ -302,6 +302,17 @@ fn interrupted_run_is_invalid_and_has_a_report() {
     assert_prints(&shell(dir.path(), "kontiki chaos check out"), &["exit 2"]);
 }
 
+#[test]
+fn report_page_tells_outages_from_faults_and_claims_no_unexercised_check() {
+    let dir = dir_with(&[("history.jsonl", "")]);
+    let mut command = Command::new(kontiki_binary());
+    run(command.args(["chaos", "report"]).arg(dir.path()), TIMEOUT).expect_ok();
+    let page = std::fs::read_to_string(dir.path().join("report.html")).unwrap();
+    let [down, fault] = ["--down: ", "--bad: "].map(|name| &page.split_once(name).unwrap().1[..7]);
+    assert_ne!(down, fault);
+    assert!(!page.contains("All checks passed"));
+}
+
 /// Runs `kontiki chaos real --target` on the cluster of another test.
 pub(crate) fn assert_target_run_injects_and_cleans_up(cluster: &Cluster) {
     let kubeconfig = cluster.file("kubeconfig");
