@@ -102,6 +102,10 @@ fn five_machine_cluster_survives_loss_of_first_server() {
     check_deployment(&laptop, "web");
     let pods = laptop.run("kubectl get pods -o wide").expect_ok();
     assert!(pods.contains(" w1 ") && pods.contains(" w2 "), "{pods}");
+    // This connects as `chaos real --target` does, without the time of a run.
+    laptop
+        .run("kontiki chaos undo cordon .kube/config w1")
+        .expect_ok();
     laptop.wait_for_output("kontiki upgrade plan", "  3. c");
     c1.run("kontiki support-bundle bundle.tar.gz --config etc/kontiki/config.yaml")
         .expect_ok();
