@@ -62,7 +62,7 @@ const WEB: &str = "
 ";
 
 /// Runs a command line in `dir`, with the binary under test as `kontiki`.
-fn shell(dir: &Path, line: &str) -> Output {
+pub(crate) fn shell(dir: &Path, line: &str) -> Output {
     kontiki_tests::take_turn();
     let mut command = Command::new("sh");
     command.arg("-c").arg(format!(
@@ -84,7 +84,7 @@ pub(crate) fn can_run_containers() -> bool {
             .all(have)
 }
 
-fn dir_with(files: &[(&str, &str)]) -> tempfile::TempDir {
+pub(crate) fn dir_with(files: &[(&str, &str)]) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in files {
         std::fs::write(dir.path().join(name), text).unwrap();
@@ -93,7 +93,7 @@ fn dir_with(files: &[(&str, &str)]) -> tempfile::TempDir {
 }
 
 #[track_caller]
-fn assert_prints(output: &Output, expected: &[&str]) {
+pub(crate) fn assert_prints(output: &Output, expected: &[&str]) {
     for text in expected {
         let Output { stdout, stderr, .. } = output;
         assert!(

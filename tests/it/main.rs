@@ -35,6 +35,7 @@ mod metrics_reference;
 mod migration;
 mod networks;
 mod nodes;
+mod operator_verdicts;
 mod pages;
 mod pod_certificates;
 mod recovery;

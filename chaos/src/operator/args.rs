@@ -2,6 +2,7 @@
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 
@@ -12,6 +13,8 @@ use crate::real::args::parse_duration;
 pub(super) const DEFAULT_SETTLE: HumanDuration = HumanDuration::secs(5);
 /// Longer than the 60 s after which kopf retries a failed handler.
 pub(super) const DEFAULT_TIMEOUT: HumanDuration = HumanDuration::secs(70);
+/// Leaves time for a command that first compiles the operator, such as `go run`.
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(300);
 const DEFAULT_HOT_LOOP: u16 = 15;
 
 #[derive(Debug, Args)]
@@ -49,6 +52,11 @@ pub struct OperatorArgs {
     #[arg(default_value_t = DEFAULT_TIMEOUT)]
     pub(super) timeout: HumanDuration,
 
+    /// How long the operator may take to start or restart, until it calls the API or becomes the
+    /// leader [default: 5m, or --timeout if that is longer]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    start_timeout: Option<HumanDuration>,
+
     /// An operator that keeps making this many calls within 2 s is in a hot loop. 0 turns the check
     /// off
     #[arg(long, value_name = "CALLS", default_value_t = DEFAULT_HOT_LOOP)]
@@ -70,6 +78,11 @@ pub struct OperatorArgs {
 }
 
 impl OperatorArgs {
+    pub(super) fn start_timeout(&self) -> Duration {
+        let default = DEFAULT_START_TIMEOUT.max(self.timeout.0);
+        self.start_timeout.map_or(default, |timeout| timeout.0)
+    }
+
     /// Returns the shell command that runs the scenario with these faults.
     pub(super) fn reproduce(&self, faults: &[FaultKey]) -> String {
         let mut words: Vec<String> = ["kontiki", "chaos", "operator"].map(Into::into).into();
@@ -80,6 +93,9 @@ impl OperatorArgs {
         }
         if self.timeout != DEFAULT_TIMEOUT {
             add("--timeout", self.timeout.to_string());
+        }
+        if let Some(timeout) = self.start_timeout {
+            add("--start-timeout", timeout.to_string());
         }
         if self.hot_loop != DEFAULT_HOT_LOOP {
             add("--hot-loop", self.hot_loop.to_string());

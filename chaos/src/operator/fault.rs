@@ -226,7 +226,12 @@ pub(super) fn is_work(call: &Call) -> bool {
         )
 }
 
-/// Returns a key for each call of a step.
+/// Returns whether a call failed with an error that is not part of an ordinary reconcile.
+pub(super) fn is_refused(call: &Call) -> bool {
+    call.code >= 400 && !matches!(call.code, 404 | 409 | 410 | 429)
+}
+
+/// Returns a key for each call of a step, except for refused writes: a fault there tests nothing.
 fn aims(calls: &[Call]) -> Vec<Aim> {
     let mut counts = BTreeMap::new();
     let number_call = |call: &'_ Call| {
@@ -234,16 +239,19 @@ fn aims(calls: &[Call]) -> Vec<Aim> {
             .entry((call.verb.clone(), call.resource.clone()))
             .or_insert(0);
         *count += 1;
-        Aim::Call {
+        if is_write(&call.verb) && is_refused(call) {
+            return None;
+        }
+        Some(Aim::Call {
             verb: call.verb.clone(),
             resource: call.resource.clone(),
             number: *count,
-        }
+        })
     };
     calls
         .iter()
         .filter(|call| is_work(call))
-        .map(number_call)
+        .filter_map(number_call)
         .collect()
 }
 

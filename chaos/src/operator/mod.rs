@@ -3,12 +3,14 @@
 //!
 //! - [`args`], `scenario`: the command line and the scenario file.
 //! - `fault`: the faults, and which ones to try for the recorded calls.
-//! - `search`: the order of the runs, and the shrinking of a failed schedule.
+//! - `search`: the order of the runs. `work` checks that the operator works without faults.
+//! - `examine`: tries one schedule, and confirms and shrinks its failure.
 //! - `trial`: one run in a new cluster. `process` runs the operator, and `step` the scenario.
 //! - `mirror`, `snapshot`, `reference`: read the objects, normalize them, and compare them.
 //! - `report`: the results.
 
 pub mod args;
+mod examine;
 mod fault;
 mod mirror;
 mod process;
@@ -19,6 +21,7 @@ mod search;
 mod snapshot;
 mod step;
 mod trial;
+mod work;
 
 use anyhow::{Context as _, Result, bail};
 use kontiki_proto::env::terminated;
@@ -27,7 +30,7 @@ use self::args::OperatorArgs;
 use self::report::Report;
 use self::scenario::Scenario;
 use self::trial::Test;
-use crate::verdict::CommandResult;
+use crate::verdict::{CommandResult, Verdict};
 
 /// Runs the test, and prints its findings.
 ///
@@ -44,18 +47,29 @@ pub async fn run(args: &OperatorArgs) -> Result<CommandResult> {
         scenario: &scenario,
         is_cancelled: tokio::sync::watch::Sender::new(false),
     };
-    let mut search = Box::pin(search::run(&test));
-    let report = tokio::select! {
+    let mut report = Report::default();
+    let mut search = Box::pin(search::run(&test, &mut report));
+    let (result, is_interrupted) = tokio::select! {
         biased;
         () = terminated() => {
             test.is_cancelled.send_replace(true);
-            Report { is_interrupted: true, ..search.await.context("interrupted")? }
+            (search.as_mut().await, true)
         }
-        report = &mut search => report?,
+        result = &mut search => (result, false),
     };
+    drop(search);
+    report.is_interrupted = is_interrupted;
+    report.error = result.as_ref().err().map(|error| format!("{error:#}"));
     print_findings(&report, args.all);
     if let Some(dir) = &args.out {
         report.write(dir)?;
+    }
+    if let Err(error) = result {
+        // Ctrl-C also reaches the commands that start and stop clusters, and makes them fail.
+        if !is_interrupted && report.verdict() != Verdict::Violation {
+            return Err(error);
+        }
+        eprintln!("warning: {error:#}");
     }
     println!("{}", report.summary());
     report.to_result()
@@ -79,8 +93,13 @@ fn check_args(args: &OperatorArgs, scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// Prints the main finding or all of them in full, and the others in short.
+/// Prints the operator's exits, the main finding or all of them in full, and the others in short.
 fn print_findings(report: &Report, all: bool) {
+    for case in &report.cases {
+        if let Some(exit) = &case.exit {
+            print!("{}: {exit}", case.name());
+        }
+    }
     let main = report.main_finding();
     let is_main = |finding| main.is_some_and(|main| std::ptr::eq(main, finding));
     let (full, short): (Vec<_>, Vec<_>) = report.findings().partition(|f| all || is_main(*f));
@@ -89,8 +108,10 @@ fn print_findings(report: &Report, all: bool) {
     }
     for finding in short {
         println!(
-            "also found: {}\n  {}",
-            finding.symptoms[0], finding.reproduce
+            "also found ({}): {}\n  {}",
+            finding.label().to_lowercase(),
+            finding.symptoms[0],
+            finding.reproduce
         );
     }
 }

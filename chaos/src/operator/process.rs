@@ -27,6 +27,7 @@ use crate::manifests;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LOG_BYTES: u64 = 64 * 1024;
+const SIGKILL_EXIT_CODE: i64 = 137;
 /// Runs a command, and kills its process group when the pipe on standard input is closed. That
 /// happens even if this process is killed.
 const GUARD_SCRIPT: &str =
@@ -204,8 +205,32 @@ impl<'a> Operator<'a> {
         Ok(status)
     }
 
-    /// Returns the pods that run as the operator's ServiceAccount and belong to its workloads.
+    /// Returns the exit code of a container that has ended by itself, and that its node restarted.
+    pub(super) async fn container_exit_code(&self) -> Result<Option<i64>> {
+        if !self.command.is_empty() {
+            return Ok(None);
+        }
+        let pods = self.pod_objects().await?;
+        Ok(pods
+            .iter()
+            .filter_map(|pod| pod["status"]["containerStatuses"].as_array())
+            .flatten()
+            .filter_map(|status| status["lastState"]["terminated"]["exitCode"].as_i64())
+            .find(|code| self.kills == 0 || *code != SIGKILL_EXIT_CODE))
+    }
+
     async fn pods(&self) -> Result<Vec<PodRef>> {
+        let to_ref = |pod: &Value| PodRef {
+            namespace: self.account.namespace.clone(),
+            name: str_at(pod, "/metadata/name").to_owned(),
+            uid: str_at(pod, "/metadata/uid").to_owned(),
+            node: str_at(pod, "/spec/nodeName").to_owned(),
+        };
+        Ok(self.pod_objects().await?.iter().map(to_ref).collect())
+    }
+
+    /// Returns the pods that run as the operator's ServiceAccount and belong to its workloads.
+    async fn pod_objects(&self) -> Result<Vec<Value>> {
         let namespace = &self.account.namespace;
         let list = self
             .client
@@ -223,18 +248,12 @@ impl<'a> Operator<'a> {
                 })
             })
         };
-        let to_ref = |pod: &Value| PodRef {
-            namespace: namespace.clone(),
-            name: str_at(pod, "/metadata/name").to_owned(),
-            uid: str_at(pod, "/metadata/uid").to_owned(),
-            node: str_at(pod, "/spec/nodeName").to_owned(),
-        };
         Ok(list["items"]
             .as_array()
             .into_iter()
             .flatten()
             .filter(is_own)
-            .map(to_ref)
+            .cloned()
             .collect())
     }
 

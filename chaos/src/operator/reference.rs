@@ -31,6 +31,27 @@ pub(super) enum SymptomKind {
 pub(super) struct Symptom {
     pub(super) kind: SymptomKind,
     pub(super) message: String,
+    /// The object or field that is wrong, if any. Unlike the message, it has no counts or values.
+    #[serde(skip)]
+    subject: String,
+}
+
+impl Symptom {
+    /// Returns a symptom that is not about one object.
+    pub(super) fn new(kind: SymptomKind, message: String) -> Self {
+        Self {
+            kind,
+            message,
+            subject: String::new(),
+        }
+    }
+
+    /// Returns whether the symptoms of another run include this one.
+    pub(super) fn is_among(&self, others: &[Self]) -> bool {
+        others
+            .iter()
+            .any(|other| other.kind == self.kind && other.subject == self.subject)
+    }
 }
 
 impl fmt::Display for Symptom {
@@ -202,6 +223,7 @@ pub(super) fn compare(expected: &Snapshot, actual: &Snapshot) -> Vec<Symptom> {
                 symptoms.push(Symptom {
                     kind: SymptomKind::Differs,
                     message,
+                    subject: format!("{identity}: {path}"),
                 });
             }
         }
@@ -243,6 +265,11 @@ fn count_symptom(identity: &Identity, expected: usize, actual: &[Fields]) -> Sym
     Symptom {
         kind,
         message: format!("{identity} {problem}"),
+        subject: match kind {
+            // The runs without faults cannot show whether a leaked object's name is random.
+            SymptomKind::Leak => without_name(identity).to_string(),
+            _ => identity.to_string(),
+        },
     }
 }
 
@@ -305,6 +332,15 @@ mod tests {
                 r#"differs: ConfigMap a: data.size is "2" instead of "1""#,
             ]
         );
+    }
+
+    #[test]
+    fn symptom_repeats_if_the_same_field_is_wrong() {
+        let state = |data: Value| snapshot_of(&[object(json!({"name": "a"}), data)]);
+        let found = |data: Value| compare(&state(Value::Null)[0], &state(data)[0]);
+        let first = found(json!({"size": "1"}));
+        assert!(first[0].is_among(&found(json!({"size": "2"}))));
+        assert!(!first[0].is_among(&found(json!({"color": "1"}))));
     }
 
     #[test]

@@ -16,6 +16,10 @@ const MAX_PRINTED_SYMPTOMS: usize = 8;
 const MAX_PRINTED_CALLS: usize = 12;
 const MAX_PRINTED_LOG_LINES: usize = 6;
 const MAX_PRINTED_LINE_CHARS: usize = 200;
+const TOO_FEW_HITS: &str = "Too few faults hit a call. If the operator is slow, raise --settle or \
+    give the steps an `until`.";
+const ONLY_UNCONFIRMED: &str = "No finding was confirmed. Look for a race in the operator, or lower \
+    --jobs if the machine is overloaded.";
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -28,6 +32,13 @@ pub(super) struct Report {
     pub(super) planned: usize,
     pub(super) cases: Vec<Case>,
     pub(super) is_interrupted: bool,
+    /// What the user should know, but does not affect the verdict.
+    pub(super) warnings: Vec<String>,
+    /// The reasons why a pass would not be meaningful.
+    pub(super) vacuous: Vec<String>,
+    /// Why the test could not be completed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) error: Option<String>,
 }
 
 /// The result of one schedule.
@@ -35,11 +46,33 @@ pub(super) struct Report {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Case {
     pub(super) faults: Schedule,
-    /// Whether a fault took effect. An operator need not make the same calls in every run.
+    /// Whether every fault took effect. An operator need not make the same calls in every run.
     pub(super) is_hit: bool,
     pub(super) seconds: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) finding: Option<Finding>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) exit: Option<Exit>,
+}
+
+/// The operator has ended by itself, and was restarted. That is not a finding: many operators exit
+/// by design when a call fails during their start, or when they lose their Lease.
+#[derive(Serialize)]
+pub(super) struct Exit {
+    pub(super) step: usize,
+    pub(super) status: String,
+    /// The last lines of a command's output.
+    pub(super) log: String,
+}
+
+impl fmt::Display for Exit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { step, status, log } = self;
+        write!(
+            f,
+            "the operator exited in step {step} ({status}), and was restarted\n{log}"
+        )
+    }
 }
 
 #[derive(Serialize)]
@@ -50,8 +83,11 @@ pub(super) struct Finding {
     pub(super) symptoms: Vec<Symptom>,
     /// The smallest schedule that leads to a failure, each fault with its explanation.
     pub(super) faults: Vec<String>,
-    /// Whether a second run failed too, if there was one.
+    /// Whether a second run had the same symptom and a run without faults did not, if they ran.
     pub(super) is_confirmed: Option<bool>,
+    /// Why the finding does not count as a violation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) unconfirmed_reason: Option<&'static str>,
     pub(super) reproduce: String,
     /// The operator's calls in the step.
     pub(super) calls: Vec<Call>,
@@ -74,9 +110,19 @@ pub(super) fn last_lines(log: &str) -> String {
     text
 }
 
+impl Finding {
+    pub(super) fn label(&self) -> &'static str {
+        if self.unconfirmed_reason.is_some() {
+            "UNCONFIRMED"
+        } else {
+            "FAILED"
+        }
+    }
+}
+
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "FAILED after {}:", self.step)?;
+        writeln!(f, "{} after {}:", self.label(), self.step)?;
         for symptom in self.symptoms.iter().take(MAX_PRINTED_SYMPTOMS) {
             writeln!(f, "    {symptom}")?;
         }
@@ -109,11 +155,10 @@ impl fmt::Display for Finding {
         if !self.log.trim().is_empty() {
             write!(f, "  the end of its log:\n{}", last_lines(&self.log))?;
         }
-        if self.is_confirmed == Some(false) {
-            writeln!(
-                f,
-                "  a second run passed, so the failure also depends on timing"
-            )?;
+        if let Some(reason) = self.unconfirmed_reason {
+            writeln!(f, "  unconfirmed: {reason}")?;
+        } else if self.is_confirmed.is_none() {
+            writeln!(f, "  not repeated: --fault runs once")?;
         }
         match self.symptoms.first().map(|symptom| symptom.kind) {
             Some(SymptomKind::Differs) => writeln!(
@@ -158,7 +203,7 @@ impl Case {
 
     pub(super) fn label(&self) -> &'static str {
         match (&self.finding, self.is_hit) {
-            (Some(_), _) => "FAILED",
+            (Some(finding), _) => finding.label(),
             (None, true) => "passed",
             (None, false) => "not hit",
         }
@@ -170,7 +215,7 @@ impl Report {
         self.cases.iter().filter_map(|case| case.finding.as_ref())
     }
 
-    /// Returns the first finding that happened twice, or else the first one.
+    /// Returns the first confirmed finding, or else the first one.
     pub(super) fn main_finding(&self) -> Option<&Finding> {
         self.findings()
             .min_by_key(|finding| finding.is_confirmed != Some(true))
@@ -183,15 +228,31 @@ impl Report {
             .count()
     }
 
-    pub(super) fn verdict(&self) -> Verdict {
-        if self.findings().next().is_some() {
-            Verdict::Violation
+    /// Returns the verdict and its reason if the test can neither pass nor show a violation.
+    fn inconclusive(&self) -> Option<(Verdict, String)> {
+        let passed = self.count("passed");
+        Some(if self.count("FAILED") > 0 {
+            return None;
         } else if self.is_interrupted {
-            Verdict::Invalid
-        } else if self.count("passed") > 0 && self.count("passed") >= 3 * self.count("not hit") {
-            Verdict::Pass
+            (Verdict::Invalid, "The test was interrupted.".to_owned())
+        } else if let Some(error) = &self.error {
+            (Verdict::Invalid, error.clone())
+        } else if self.count("UNCONFIRMED") > 0 {
+            (Verdict::Invalid, ONLY_UNCONFIRMED.to_owned())
+        } else if !self.vacuous.is_empty() {
+            (Verdict::Vacuous, self.vacuous.join("\n"))
+        } else if passed == 0 || passed < 3 * self.count("not hit") {
+            (Verdict::Vacuous, TOO_FEW_HITS.to_owned())
         } else {
-            Verdict::Vacuous
+            return None;
+        })
+    }
+
+    pub(super) fn verdict(&self) -> Verdict {
+        match self.inconclusive() {
+            Some((verdict, _)) => verdict,
+            None if self.count("FAILED") > 0 => Verdict::Violation,
+            None => Verdict::Pass,
         }
     }
 
@@ -199,24 +260,42 @@ impl Report {
         let [failed, passed, missed] =
             ["FAILED", "passed", "not hit"].map(|label| self.count(label));
         let verdict = self.verdict().label();
-        let counts = format!("{verdict}: {passed} passed, {failed} failed, {missed} not hit");
-        match self.planned.saturating_sub(self.cases.len()) {
-            _ if self.verdict() == Verdict::Vacuous => format!(
-                "{counts}\nToo few faults hit a call. If the operator is slow, raise --settle or give \
-                 the steps an `until`."
-            ),
+        let mut counts = format!("{verdict}: {passed} passed, {failed} failed, {missed} not hit");
+        if let unconfirmed @ 1.. = self.count("UNCONFIRMED") {
+            counts.push_str(&format!(", {unconfirmed} unconfirmed"));
+        }
+        let exits = self.cases.iter().filter(|case| case.exit.is_some()).count();
+        if exits > 0 {
+            counts.push_str(&format!(" (the operator exited in {exits} of these)"));
+        }
+        let left = self.planned.saturating_sub(self.cases.len());
+        match self.inconclusive() {
             _ if self.is_interrupted => format!("{counts}; interrupted"),
-            0 => counts,
-            left => format!("{counts}, {left} not tried (--all continues after a finding)"),
+            Some((_, reason)) => format!("{counts}\n{reason}"),
+            None if left == 0 => counts,
+            None => format!("{counts}, {left} not tried (--all continues after a finding)"),
         }
     }
 
     fn render_junit(&self) -> String {
+        let coverage = self.inconclusive().map(|(verdict, reason)| junit::Case {
+            name: "coverage".into(),
+            seconds: None,
+            status: Status::Failed {
+                message: verdict.label().to_owned(),
+                details: reason,
+            },
+        });
         let suite = junit::Suite {
             name: "kontiki chaos operator".into(),
             class: "operator",
             seconds: None,
-            cases: self.cases.iter().map(Case::to_junit).collect(),
+            cases: self
+                .cases
+                .iter()
+                .map(Case::to_junit)
+                .chain(coverage)
+                .collect(),
         };
         suite.to_string()
     }
@@ -255,6 +334,7 @@ mod tests {
                 is_hit: index < hit,
                 seconds: 0.0,
                 finding: None,
+                exit: None,
             };
             let report = Report {
                 cases: (0..hit + missed).map(case).collect(),

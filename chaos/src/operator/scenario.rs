@@ -233,6 +233,8 @@ mod tests {
             ("", "it is empty"),
             ("steps: []", "no steps"),
             ("{steps: [{run: a}], skip: [kill]}", "skip: kill: expected"),
+            ("steps: []\nsteps: [{run: a}]", "duplicate field `steps`"),
+            ("steps: [{run: a, run: b}]", "duplicate field `run`"),
             ("steps: [{aply: pod.yaml}]", "unknown field `aply`"),
             (
                 "steps: [{run: a}, {apply: pod.yaml, run: a}]",

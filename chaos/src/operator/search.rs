@@ -1,23 +1,28 @@
-//! Runs the scenario without faults, then with each schedule, and shrinks the schedules that fail.
+//! Runs the scenario without faults, and then with each schedule.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use futures::{StreamExt as _, stream};
 use kontiki_control::plural::counted;
+use kontiki_experiment::lease::Call;
 use tokio::time::Instant;
 
-use super::fault::{self, FaultKey, FaultKind, Schedule, is_work};
+use super::examine::{Confirmation, NOT_REPEATED, examine, to_finding};
+use super::fault::{self, FaultKind, Schedule, is_work};
 use super::reference::{Reference, SymptomKind};
-use super::report::{Case, Finding, Report, last_lines};
+use super::report::{Case, Report, last_lines};
 use super::trial::{Outcome, Test};
+use super::work;
 use crate::real::progress;
 
 /// The second run without faults starts later, so that a value which depends on the time differs.
 const REFERENCE_OFFSET: Duration = Duration::from_millis(1_500);
 const MAX_DEFAULT_JOBS: usize = 16;
 const DEFAULT_JOBS_WITH_CONTAINERS: usize = 2;
+const IDLE_OPERATOR: &str = "The operator wrote nothing in any step. Check that it watches the \
+    steps' namespace. If it is slow, or works outside the cluster, give the steps an `until`.";
 
 fn jobs(test: &Test<'_>) -> usize {
     match test.args.jobs {
@@ -29,28 +34,9 @@ fn jobs(test: &Test<'_>) -> usize {
     }
 }
 
-fn to_finding(test: &Test<'_>, mut outcome: Outcome, is_confirmed: Option<bool>) -> Finding {
-    let step = outcome.calls.len() - 1;
-    let mut calls = outcome.calls.pop().unwrap_or_default();
-    calls.retain(is_work);
-    Finding {
-        step: test.scenario.describe_step(step),
-        symptoms: outcome.symptoms,
-        faults: outcome
-            .hits
-            .iter()
-            .map(|key| format!("{key}: {}", key.explain()))
-            .collect(),
-        is_confirmed,
-        reproduce: test.args.reproduce(&outcome.hits),
-        calls,
-        log: outcome.log,
-    }
-}
-
 /// Fails if a run without faults shows that the scenario cannot work.
 fn check_scenario(test: &Test<'_>, outcome: &Outcome) -> Result<()> {
-    let step = test.scenario.describe_step(outcome.calls.len() - 1);
+    let step = test.scenario.describe_step(outcome.last_step());
     let log = last_lines(&outcome.log);
     if let Some(failure) = outcome
         .symptoms
@@ -59,17 +45,65 @@ fn check_scenario(test: &Test<'_>, outcome: &Outcome) -> Result<()> {
     {
         bail!("{step} fails without any fault: {}\n{log}", failure.message);
     }
-    ensure!(
-        outcome.calls.iter().any(|calls| !calls.is_empty()),
-        "the operator made no API call within --timeout; a command must use the file that KUBECONFIG names\n{log}"
-    );
     Ok(())
 }
 
-/// Runs the whole test. The report is incomplete if the test is cancelled.
-pub(super) async fn run(test: &Test<'_>) -> Result<Report> {
-    progress::print_line("running the scenario twice without faults");
+fn warn(report: &mut Report, warning: String) {
+    progress::print_line(&format!("warning: {warning}"));
+    report.warnings.push(warning);
+}
+
+/// Runs the whole test. If it fails or is cancelled, `report` has the results so far.
+pub(super) async fn run(test: &Test<'_>, report: &mut Report) -> Result<()> {
     let start = Instant::now();
+    let Some([first, second]) = run_without_faults(test).await? else {
+        return Ok(());
+    };
+    report.calls.clone_from(&first.calls);
+    for refusal in work::refusals(&first.calls) {
+        warn(report, format!("the API server refused {refusal}"));
+    }
+    check_scenario(test, &first)?;
+    check_scenario(test, &second)?;
+    let runs = [first.calls.as_slice(), second.calls.as_slice()];
+    work::check_refusals(test.scenario, runs)?;
+    if !first.symptoms.is_empty() || !second.symptoms.is_empty() {
+        report
+            .cases
+            .push(failure_without_faults(test, [first, second], start));
+        return Ok(());
+    }
+    if runs.iter().any(|run| work::is_idle(test.scenario, run)) {
+        report.vacuous.push(IDLE_OPERATOR.to_owned());
+        return Ok(());
+    }
+    warn_about_scenario(test, &first, report);
+    let reference = build_reference(test, &first, &second)?;
+    report.random = reference.describe_noise();
+    let schedules = plan(test, runs, report);
+    report.planned = schedules.len();
+    let calls = first.calls.iter().flatten().filter(|call| is_work(call));
+    progress::print_line(&format!(
+        "the operator made {}; runs with faults: {}",
+        counted(calls.count(), "call"),
+        schedules.len()
+    ));
+    examine_all(test, &reference, &schedules, &mut report.cases).await?;
+    for &kind in &test.args.faults {
+        let has_kind = |case: &&Case| case.faults.iter().any(|key| key.kind == kind);
+        let cases: Vec<&Case> = report.cases.iter().filter(has_kind).collect();
+        if !cases.is_empty() && cases.iter().all(|case| !case.is_hit) {
+            report
+                .vacuous
+                .push(format!("--faults has {kind}, which hit no call."));
+        }
+    }
+    Ok(())
+}
+
+/// Returns `None` if the test is cancelled first.
+async fn run_without_faults(test: &Test<'_>) -> Result<Option<[Outcome; 2]>> {
+    progress::print_line("running the scenario twice without faults");
     let runs = stream::iter([Duration::ZERO, REFERENCE_OFFSET]).map(|offset| async move {
         tokio::time::sleep(offset).await;
         let outcome = test.run(None, &[]).await;
@@ -82,72 +116,74 @@ pub(super) async fn run(test: &Test<'_>) -> Result<Report> {
         .into_iter()
         .filter_map(Result::transpose)
         .collect::<Result<Vec<_>>>()?;
-    let Ok([first, second]) = <[Outcome; 2]>::try_from(outcomes) else {
-        return Ok(Report::default());
+    Ok(<[Outcome; 2]>::try_from(outcomes).ok())
+}
+
+/// At least one of the outcomes must have symptoms.
+fn failure_without_faults(test: &Test<'_>, mut outcomes: [Outcome; 2], start: Instant) -> Case {
+    outcomes.sort_by_key(|outcome| outcome.symptoms.is_empty());
+    let [failed, other] = outcomes;
+    let finding = match other.shared_with(&failed) {
+        Some(repeated) => to_finding(test, repeated, Confirmation::Confirmed),
+        None => to_finding(test, failed, NOT_REPEATED),
     };
-    check_scenario(test, &first)?;
-    check_scenario(test, &second)?;
-    if !first.symptoms.is_empty() || !second.symptoms.is_empty() {
-        let is_confirmed = first.symptoms.is_empty() == second.symptoms.is_empty();
-        let failed = if first.symptoms.is_empty() {
-            second
-        } else {
-            first
-        };
-        let case = Case {
-            faults: Vec::new(),
-            is_hit: false,
-            seconds: start.elapsed().as_secs_f64(),
-            finding: Some(to_finding(test, failed, Some(is_confirmed))),
-        };
-        return Ok(Report {
-            cases: vec![case],
-            ..Report::default()
-        });
+    Case {
+        faults: Vec::new(),
+        is_hit: false,
+        seconds: start.elapsed().as_secs_f64(),
+        finding: Some(finding),
+        exit: None,
     }
-    for (step, calls) in first.calls.iter().enumerate().skip(1) {
+}
+
+fn warn_about_scenario(test: &Test<'_>, outcome: &Outcome, report: &mut Report) {
+    if !work::has_written(&outcome.calls) {
+        let warning = "the operator wrote nothing in any step, so only `until` checks its work";
+        warn(report, warning.to_owned());
+    }
+    for (step, calls) in outcome.calls.iter().enumerate().skip(1) {
         if !calls.iter().any(is_work) {
-            progress::print_line(&format!(
-                "the operator made no call in {}",
-                test.scenario.describe_step(step)
-            ));
+            let step = test.scenario.describe_step(step);
+            warn(report, format!("the operator made no call in {step}"));
         }
     }
     for entry in &test.scenario.ignore {
         let kind = entry.split(':').next().unwrap_or(entry);
-        if !first.kinds.contains(kind) {
-            progress::print_line(&format!(
-                "warning: `ignore` has {entry}, but no object has the kind {kind}"
-            ));
+        if !outcome.kinds.contains(kind) {
+            warn(
+                report,
+                format!("`ignore` has {entry}, but no object has the kind {kind}"),
+            );
         }
     }
-    let reference = build_reference(test, &first, &second)?;
-    let mut schedules = match (&test.args.fault[..], &test.args.faults[..]) {
-        ([], []) => fault::candidates([&first.calls, &second.calls], &FaultKind::defaults()),
-        ([], kinds) => fault::candidates([&first.calls, &second.calls], kinds),
-        (schedule, _) => vec![schedule.to_vec()],
-    };
-    if test.args.fault.is_empty() {
-        schedules.retain(|schedule| !schedule.iter().any(|key| test.scenario.skip.contains(key)));
+}
+
+/// Returns the schedules to try, and reports the kinds of faults that have none.
+fn plan(test: &Test<'_>, runs: [&[Vec<Call>]; 2], report: &mut Report) -> Vec<Schedule> {
+    if !test.args.fault.is_empty() {
+        return vec![test.args.fault.clone()];
     }
-    let calls = first
-        .calls
-        .iter()
-        .flatten()
-        .filter(|call| is_work(call))
-        .count();
-    progress::print_line(&format!(
-        "the operator made {}; runs with faults: {}",
-        counted(calls, "call"),
-        schedules.len()
-    ));
-    Ok(Report {
-        calls: first.calls,
-        random: reference.describe_noise(),
-        planned: schedules.len(),
-        cases: examine_all(test, &reference, &schedules).await?,
-        is_interrupted: false,
-    })
+    let is_default = test.args.faults.is_empty();
+    let kinds = if is_default {
+        FaultKind::defaults()
+    } else {
+        test.args.faults.clone()
+    };
+    let mut schedules = fault::candidates(runs, &kinds);
+    for kind in kinds {
+        if schedules.iter().flatten().any(|key| key.kind == kind) {
+            continue;
+        }
+        let problem = format!("{kind} fits none of the operator's calls");
+        if !is_default {
+            report.vacuous.push(format!(
+                "{problem}: remove it from --faults, or add a step."
+            ));
+        }
+        warn(report, problem);
+    }
+    schedules.retain(|schedule| !schedule.iter().any(|key| test.scenario.skip.contains(key)));
+    schedules
 }
 
 fn build_reference(test: &Test<'_>, first: &Outcome, second: &Outcome) -> Result<Reference> {
@@ -172,10 +208,10 @@ async fn examine_all(
     test: &Test<'_>,
     reference: &Reference,
     schedules: &[Schedule],
-) -> Result<Vec<Case>> {
+    cases: &mut Vec<Case>,
+) -> Result<()> {
     let runs = stream::iter(schedules).map(|schedule| examine(test, reference, schedule));
     let mut runs = runs.buffer_unordered(jobs(test));
-    let mut cases = Vec::new();
     let mut first_error = None;
     // The runs in progress remove their clusters, so they are awaited even after an error.
     while let Some(result) = runs.next().await {
@@ -199,93 +235,5 @@ async fn examine_all(
             }
         }
     }
-    first_error.map_or(Ok(cases), Err)
-}
-
-/// Runs a schedule. A run that fails before any fault has hit says nothing about the faults, so it
-/// is repeated once, and then is an error.
-async fn run_to_fault(
-    test: &Test<'_>,
-    reference: &Reference,
-    schedule: &[FaultKey],
-) -> Result<Option<Outcome>> {
-    let failed_early = |outcome: &Outcome| outcome.hits.is_empty() && !outcome.symptoms.is_empty();
-    let mut outcome = test.run(Some(reference), schedule).await?;
-    if let Some(early) = outcome.take_if(|outcome| failed_early(outcome)) {
-        progress::print_line(&format!(
-            "warning: repeating a run that failed before its fault: {}",
-            early.symptoms[0]
-        ));
-        outcome = test.run(Some(reference), schedule).await?;
-    }
-    if let Some(early) = outcome.take_if(|outcome| failed_early(outcome)) {
-        bail!(
-            "{} failed twice before any fault had hit: {}\n{}If the machine is overloaded, lower \
-             --jobs or raise --timeout. If a value is random, add it to `ignore`.",
-            test.scenario.describe_step(early.calls.len() - 1),
-            early.symptoms[0],
-            last_lines(&early.log)
-        );
-    }
-    Ok(outcome)
-}
-
-/// Tries one schedule. Returns `None` if the test is cancelled first.
-async fn examine(
-    test: &Test<'_>,
-    reference: &Reference,
-    schedule: &[FaultKey],
-) -> Result<Option<Case>> {
-    let start = Instant::now();
-    let Some(outcome) = run_to_fault(test, reference, schedule).await? else {
-        return Ok(None);
-    };
-    let mut case = Case {
-        faults: schedule.to_vec(),
-        is_hit: !outcome.hits.is_empty(),
-        seconds: start.elapsed().as_secs_f64(),
-        finding: None,
-    };
-    if outcome.symptoms.is_empty() {
-        return Ok(Some(case));
-    }
-    let (outcome, is_confirmed) = if test.args.fault.is_empty() {
-        progress::print_line(&format!(
-            "{}: {}; running it again",
-            case.name(),
-            outcome.symptoms[0]
-        ));
-        shrink(test, reference, outcome).await?
-    } else {
-        (outcome, None)
-    };
-    case.finding = Some(to_finding(test, outcome, is_confirmed));
-    Ok(Some(case))
-}
-
-/// Repeats a failed run, and then leaves out each fault that the failure does not need. Also
-/// returns whether the repetition failed, unless it was cancelled.
-async fn shrink(
-    test: &Test<'_>,
-    reference: &Reference,
-    mut failed: Outcome,
-) -> Result<(Outcome, Option<bool>)> {
-    match run_to_fault(test, reference, &failed.hits).await? {
-        None => return Ok((failed, None)),
-        Some(again) if again.symptoms.is_empty() => return Ok((failed, Some(false))),
-        Some(again) => failed = again,
-    }
-    for fault in failed.hits.clone() {
-        let mut smaller = failed.hits.clone();
-        smaller.retain(|other| *other != fault);
-        if smaller.is_empty() || smaller.len() == failed.hits.len() {
-            continue;
-        }
-        if let Some(outcome) = run_to_fault(test, reference, &smaller).await?
-            && !outcome.symptoms.is_empty()
-        {
-            failed = outcome;
-        }
-    }
-    Ok((failed, Some(true)))
+    first_error.map_or(Ok(()), Err)
 }

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use kontiki_client::Client;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::watch;
+use tokio::time::sleep;
 
 use super::process::{CommandEnv, ProcessGroup, read_log};
 use super::scenario::{Action, Step};
@@ -25,32 +26,29 @@ pub(super) struct StepRunner {
 
 impl StepRunner {
     /// Performs the action of a step, and waits for its `until`. The operator's start has no step.
-    pub(super) async fn perform(&self, step: Option<&Step>, deadline: Instant) -> Result<()> {
+    /// The caller enforces the deadline, and then finds in `timeout_message` what has not finished.
+    pub(super) async fn perform(
+        &self,
+        step: Option<&Step>,
+        timeout_message: &watch::Sender<String>,
+    ) -> Result<()> {
         let Some(step) = step else {
             return Ok(());
         };
-        let action = async {
-            match &step.action {
-                Action::Apply(objects) => manifests::apply(&self.client, objects).await,
-                Action::Delete(objects) => manifests::delete(&self.client, objects).await,
-                Action::Run(command) => self.run_shell(command).await,
-            }
-        };
-        timeout_at(deadline, action)
-            .await
-            .context("it did not finish in time")??;
+        match &step.action {
+            Action::Apply(objects) => manifests::apply(&self.client, objects).await?,
+            Action::Delete(objects) => manifests::delete(&self.client, objects).await?,
+            Action::Run(command) => self.run_shell(command).await?,
+        }
         let Some(until) = &step.until else {
             return Ok(());
         };
-        let mut last_error = anyhow!("`{until}` did not finish");
-        while let Ok(result) = timeout_at(deadline, self.run_shell(until)).await {
-            match result {
-                Ok(()) => return Ok(()),
-                Err(error) => last_error = error,
-            }
+        timeout_message.send_replace(format!("its `until` did not finish: `{until}`"));
+        while let Err(error) = self.run_shell(until).await {
+            timeout_message.send_replace(format!("its `until` never succeeded: {error:#}"));
             sleep(UNTIL_INTERVAL).await;
         }
-        Err(last_error.context("its `until` never succeeded"))
+        Ok(())
     }
 
     async fn run_shell(&self, command: &str) -> Result<()> {

@@ -20,9 +20,11 @@ use super::fault::{FaultKey, FaultKind, is_work};
 use super::mirror::Mirror;
 use super::process::{CommandEnv, Operator};
 use super::reference::{self, Reference, Symptom, SymptomKind};
+use super::report::{Exit, last_lines};
 use super::scenario::Scenario;
 use super::snapshot::{self, Snapshot};
 use super::step::StepRunner;
+use super::work;
 use crate::check::kube::str_at;
 use crate::manifests;
 
@@ -40,6 +42,8 @@ const MAX_CALLS_PER_STEP: usize = 10_000;
 const RECORDING_LEASE: &str = "calls";
 const IMAGE_HINT: &str = "list the image's archive in the scenario's `images`, and do not use \
     `imagePullPolicy: Always` or the tag `latest`";
+const NOT_STARTED: &str =
+    "the operator did not call the API, or become the leader, within --start-timeout";
 
 /// What all runs of a test share.
 pub(super) struct Test<'a> {
@@ -64,6 +68,23 @@ pub(super) struct Outcome {
     pub(super) symptoms: Vec<Symptom>,
     /// The end of the operator's output, if there are symptoms.
     pub(super) log: String,
+    /// The first time that the operator ended by itself.
+    pub(super) exit: Option<Exit>,
+}
+
+impl Outcome {
+    pub(super) fn last_step(&self) -> usize {
+        self.calls.len() - 1
+    }
+
+    /// Drops the symptoms that `other` does not have after the same step. Returns `None` if that
+    /// leaves none.
+    pub(super) fn shared_with(mut self, other: &Self) -> Option<Self> {
+        self.symptoms
+            .retain(|symptom| symptom.is_among(&other.symptoms));
+        let is_shared = self.last_step() == other.last_step() && !self.symptoms.is_empty();
+        is_shared.then_some(self)
+    }
 }
 
 impl Test<'_> {
@@ -73,6 +94,26 @@ impl Test<'_> {
         &self,
         reference: Option<&Reference>,
         faults: &[FaultKey],
+    ) -> Result<Option<Outcome>> {
+        self.run_in_new_cluster(reference, faults, None).await
+    }
+
+    /// Runs the scenario without faults up to `step`. That step lasts for its whole timeout, as it
+    /// does in a run that fails, so that a change which only takes time shows here too.
+    pub(super) async fn run_control(
+        &self,
+        reference: &Reference,
+        step: usize,
+    ) -> Result<Option<Outcome>> {
+        self.run_in_new_cluster(Some(reference), &[], Some(step))
+            .await
+    }
+
+    async fn run_in_new_cluster(
+        &self,
+        reference: Option<&Reference>,
+        faults: &[FaultKey],
+        control_step: Option<usize>,
     ) -> Result<Option<Outcome>> {
         let mut is_cancelled = self.is_cancelled.subscribe();
         if *is_cancelled.borrow() {
@@ -85,7 +126,7 @@ impl Test<'_> {
         let run = async {
             Trial::new(self, &cluster, reference)
                 .await?
-                .run(faults)
+                .run(faults, control_step)
                 .await
         };
         let outcome = tokio::select! {
@@ -120,6 +161,12 @@ struct Trial<'a> {
     start_at: Option<Instant>,
     /// Whether the operator has called the API since it was last started.
     is_operator_up: bool,
+    /// When the current step, or the operator's start within it, has taken too long.
+    deadline: Instant,
+    /// Whether `deadline` is that of a start.
+    is_starting: bool,
+    /// How often the operator has ended by itself in the current step.
+    exits_in_step: usize,
     /// Whether the operator wrote a Lease when it first started.
     elects_leader: bool,
     /// The times of the most recent calls, as many as make a hot loop.
@@ -127,6 +174,7 @@ struct Trial<'a> {
     snapshot: Snapshot,
     /// The snapshot before the most recent change.
     previous_snapshot: Snapshot,
+    last_change: Instant,
     /// When an object last changed, the operator came up, or a fault first hit.
     last_activity: Instant,
     outcome: Outcome,
@@ -173,17 +221,23 @@ impl<'a> Trial<'a> {
             active_faults: Vec::new(),
             start_at: Some(Instant::now()),
             is_operator_up: false,
+            deadline: Instant::now() + args.start_timeout(),
+            is_starting: true,
+            exits_in_step: 0,
             elects_leader: false,
             recent_calls: VecDeque::new(),
             snapshot: Snapshot::new(),
             previous_snapshot: Snapshot::new(),
+            last_change: Instant::now(),
             last_activity: Instant::now(),
             outcome: Outcome::default(),
         })
     }
 
-    async fn run(mut self, faults: &[FaultKey]) -> Result<Outcome> {
-        for step in 0..=self.test.scenario.steps.len() {
+    async fn run(mut self, faults: &[FaultKey], control_step: Option<usize>) -> Result<Outcome> {
+        for step in 0..=control_step.unwrap_or(self.test.scenario.steps.len()) {
+            let is_control = control_step == Some(step);
+            self.exits_in_step = 0;
             self.outcome.calls.push(Vec::new());
             self.collect_calls().await?;
             let own_faults: Vec<_> = faults.iter().filter(|fault| fault.step == step).collect();
@@ -191,10 +245,13 @@ impl<'a> Trial<'a> {
                 self.begin_fault(fault).await?;
             }
             let mut settle = self.test.args.settle.0;
-            if self.reference.is_some() && own_faults.is_empty() {
+            if self.reference.is_some() && own_faults.is_empty() && !is_control {
                 settle = settle.min(SHORT_SETTLE);
             }
-            self.outcome.symptoms = self.run_step(step, settle).await?;
+            self.outcome.symptoms = self.run_step(step, settle, is_control).await?;
+            if let Some(code) = self.operator.container_exit_code().await? {
+                self.record_exit(format!("exit status: {code}"), "");
+            }
             self.outcome.snapshots.push(self.snapshot.clone());
             if !self.outcome.symptoms.is_empty() {
                 self.outcome.log = self.operator.log().await;
@@ -233,15 +290,28 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
+    fn begin_step_timeout(&mut self) {
+        self.is_starting = false;
+        self.deadline = Instant::now() + self.test.args.timeout.0 + self.test.args.settle.0;
+    }
+
     /// Performs a step, and waits until its result has lasted for `settle`. Returns what is wrong
     /// if that does not happen in time.
-    async fn run_step(&mut self, step: usize, settle: Duration) -> Result<Vec<Symptom>> {
-        let Test { args, scenario, .. } = self.test;
-        let deadline = Instant::now() + args.timeout.0 + settle;
+    async fn run_step(
+        &mut self,
+        step: usize,
+        settle: Duration,
+        is_control: bool,
+    ) -> Result<Vec<Symptom>> {
+        if !self.is_starting {
+            self.begin_step_timeout();
+        }
+        let scenario = self.test.scenario;
         let own = step.checked_sub(1).map(|index| &scenario.steps[index]);
         let runner = self.steps.clone();
-        let mut action = Box::pin(runner.perform(own, deadline));
-        let mut result = None;
+        let timeout_message = watch::Sender::new("it did not finish in time".to_owned());
+        let mut action = Box::pin(runner.perform(own, &timeout_message));
+        let mut result: Option<Result<()>> = None;
         loop {
             tokio::select! {
                 done = &mut action, if result.is_none() => {
@@ -251,30 +321,43 @@ impl<'a> Trial<'a> {
                 () = sleep(POLL_INTERVAL) => {}
             }
             self.supervise().await?;
-            let failure = match &result {
-                None => continue,
-                Some(result) => result.as_ref().err(),
-            };
-            let quiet = if self.expects_a_call(step) {
-                settle * SLOW_OPERATOR_FACTOR
-            } else {
-                settle
-            };
-            let is_settled = self.is_operator_up && self.last_activity.elapsed() >= quiet;
-            let is_late = Instant::now() >= deadline || failure.is_some();
-            if !is_settled && !is_late {
-                continue;
+            let is_late = Instant::now() >= self.deadline;
+            if is_late && self.is_starting && self.reference.is_none() {
+                let details = self.diagnose_operator().await;
+                bail!(
+                    "{NOT_STARTED}. Raise that limit, or check that the operator uses the file \
+                     that KUBECONFIG names\n{details}"
+                );
             }
-            let mut symptoms = self.symptoms(step, settle);
-            let failed = |error| Symptom {
-                kind: SymptomKind::StepFailed,
-                message: format!("{error:#}"),
+            let failure = match &result {
+                Some(Err(error)) => Some(format!("{error:#}")),
+                None if is_late => Some(timeout_message.borrow().to_string()),
+                Some(Ok(())) if is_late || (!is_control && self.is_settled(step, settle)) => None,
+                _ => continue,
             };
-            symptoms.extend(failure.map(failed));
-            if symptoms.is_empty() || is_late {
+            let has_failed = failure.is_some();
+            let mut symptoms: Vec<Symptom> = Vec::new();
+            // A command that fails leaves the operator no time to converge.
+            if is_late || !has_failed {
+                symptoms.extend(self.convergence_symptom(step, settle));
+            }
+            if let Some(reference) = self.reference {
+                symptoms.extend(reference.compare(step, &self.snapshot));
+            }
+            symptoms.extend(failure.map(|message| Symptom::new(SymptomKind::StepFailed, message)));
+            if symptoms.is_empty() || is_late || has_failed {
                 return Ok(symptoms);
             }
         }
+    }
+
+    fn is_settled(&self, step: usize, settle: Duration) -> bool {
+        let quiet = if self.expects_a_call(step) {
+            settle * SLOW_OPERATOR_FACTOR
+        } else {
+            settle
+        };
+        self.is_operator_up && self.last_activity.elapsed() >= quiet
     }
 
     /// Returns whether the operator may just be slow. In a run without faults, it has not reacted
@@ -290,9 +373,7 @@ impl<'a> Trial<'a> {
             || last_call.is_some_and(|call| call.fault.is_some())
     }
 
-    fn symptoms(&self, step: usize, settle: Duration) -> Vec<Symptom> {
-        let mut symptoms = Vec::new();
-        let mut add = |kind, message| symptoms.push(Symptom { kind, message });
+    fn convergence_symptom(&self, step: usize, settle: Duration) -> Option<Symptom> {
         let oldest = self
             .recent_calls
             .front()
@@ -300,33 +381,27 @@ impl<'a> Trial<'a> {
         if oldest.is_some_and(|oldest| oldest.elapsed() < HOT_LOOP_WINDOW) {
             let last = self.outcome.calls[step].iter().rfind(|call| is_work(call));
             let last = last.map(|call| format!(", such as {} {}", call.verb, call.resource));
-            add(
-                SymptomKind::HotLoop,
-                format!(
-                    "the operator never stops making calls{}",
-                    last.unwrap_or_default()
-                ),
+            let message = format!(
+                "the operator never stops making calls{}",
+                last.unwrap_or_default()
             );
-        } else if !self.is_operator_up {
-            add(
-                SymptomKind::NoConvergence,
-                "the operator has not called the API, or become the leader, since its start"
-                    .to_owned(),
-            );
-        } else if self.last_activity.elapsed() < settle {
+            return Some(Symptom::new(SymptomKind::HotLoop, message));
+        }
+        let is_restarting = self.exits_in_step > 1 && self.last_activity.elapsed() < settle;
+        let message = if self.is_starting {
+            NOT_STARTED.to_owned()
+        } else if !self.is_operator_up || is_restarting {
+            format!("the operator exited {} times", self.exits_in_step)
+        } else if self.last_change.elapsed() < settle {
             let changes = reference::compare(&self.previous_snapshot, &self.snapshot);
             let change = changes
                 .first()
                 .map(|change| format!("; the last change: {}", change.message));
-            add(
-                SymptomKind::NoConvergence,
-                format!("objects keep changing{}", change.unwrap_or_default()),
-            );
-        }
-        if let Some(reference) = self.reference {
-            symptoms.extend(reference.compare(step, &self.snapshot));
-        }
-        symptoms
+            format!("objects keep changing{}", change.unwrap_or_default())
+        } else {
+            return None;
+        };
+        Some(Symptom::new(SymptomKind::NoConvergence, message))
     }
 
     /// Renews the leases, carries out kills, keeps the operator running, and notes what has
@@ -349,11 +424,15 @@ impl<'a> Trial<'a> {
         }
         if let Some(status) = self.operator.take_exit()? {
             if self.reference.is_none() {
+                self.collect_calls().await?;
                 bail!(
                     "the operator ended without any fault ({status}):\n{}",
-                    self.describe_early_exit().await
+                    self.diagnose_operator().await
                 );
             }
+            let log = self.operator.log().await;
+            self.record_exit(status.to_string(), &log);
+            self.exits_in_step += 1;
             self.restart_operator_after(RESTART_DELAY).await?;
         }
         if self.start_at.take_if(|at| *at <= Instant::now()).is_some() {
@@ -369,15 +448,29 @@ impl<'a> Trial<'a> {
             let snapshot = snapshot::take(&objects, &self.test.scenario.ignore);
             if snapshot != self.snapshot {
                 self.previous_snapshot = std::mem::replace(&mut self.snapshot, snapshot);
+                self.last_change = Instant::now();
                 self.last_activity = Instant::now();
             }
         }
         Ok(())
     }
 
-    async fn describe_early_exit(&self) -> String {
+    fn record_exit(&mut self, status: String, log: &str) {
+        if self.outcome.exit.is_none() {
+            self.outcome.exit = Some(Exit {
+                step: self.outcome.last_step(),
+                status,
+                log: last_lines(log),
+            });
+        }
+    }
+
+    async fn diagnose_operator(&self) -> String {
         let log = self.operator.log().await;
-        let mut text = super::report::last_lines(&log);
+        let mut text = last_lines(&log);
+        for refusal in work::refusals(&self.outcome.calls) {
+            text.push_str(&format!("the API server refused {refusal}\n"));
+        }
         if log.to_lowercase().contains("already in use") {
             text.push_str(
                 "several copies of the operator run at once: turn off its ports, or use --jobs 1",
@@ -391,6 +484,13 @@ impl<'a> Trial<'a> {
         self.collect_calls().await?;
         self.is_operator_up = false;
         self.start_at = Some(Instant::now() + delay);
+        // A crash loop must not extend the step forever.
+        if self.exits_in_step <= 1 {
+            self.is_starting = true;
+            self.deadline = Instant::now() + delay + self.test.args.start_timeout();
+        } else if self.is_starting {
+            self.begin_step_timeout();
+        }
         Ok(())
     }
 
@@ -418,6 +518,9 @@ impl<'a> Trial<'a> {
             if is_sign_of_life && !self.is_operator_up && self.start_at.is_none() {
                 self.is_operator_up = true;
                 self.last_activity = now;
+                if self.is_starting {
+                    self.begin_step_timeout();
+                }
             }
             let calls = self.outcome.calls.last_mut();
             if let Some(calls) = calls.filter(|calls| calls.len() < MAX_CALLS_PER_STEP) {

@@ -1,0 +1,130 @@
+//! Tests that `kontiki chaos operator` neither passes nor blames an operator without evidence.
+//!
+//! Steps and operators signal each other through files, so that no test depends on their speed.
+
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use kontiki_tests::run::have;
+
+use crate::chaos::{assert_prints, dir_with, shell};
+
+/// Creates a ConfigMap when the step asks for it. Runs its arguments if that fails.
+const OPERATOR: &str = r#"
+kubectl get --raw /api/v1/namespaces/default/configmaps/optional
+until test -e "$KONTIKI_RUN_DIR/input"; do sleep 0.3; done
+kubectl create configmap output || "$@"
+touch "$KONTIKI_RUN_DIR/done"
+sleep 600
+"#;
+
+const STEP: &str = r#"
+touch "$KONTIKI_RUN_DIR/input"
+until test -e "$KONTIKI_RUN_DIR/done"; do sleep 0.3; done
+"#;
+
+const ACCOUNT: &str = "{apiVersion: v1, kind: ServiceAccount, metadata: {name: limited}}";
+const IDLE_SCENARIO: &str = "steps: [{run: 'true'}]";
+
+/// Runs a test that must not pass, and checks its output.
+#[track_caller]
+fn assert_verdict(scenario: &str, args: &str, expected: &[&str]) {
+    if !have("kubectl") {
+        return;
+    }
+    let dir = dir_with(&[
+        ("scenario.yaml", scenario),
+        ("account.yaml", ACCOUNT),
+        ("operator.sh", OPERATOR),
+        ("step.sh", STEP),
+    ]);
+    let line = format!("kontiki chaos operator --settle 2s --out out {args}");
+    assert_prints(&shell(dir.path(), &line), expected);
+    let junit = std::fs::read_to_string(dir.path().join("out/junit.xml")).unwrap();
+    assert!(junit.contains(r#"name="coverage"><failure"#), "{junit}");
+}
+
+#[test]
+fn forbidden_write_is_named_and_makes_the_test_invalid() {
+    assert_verdict(
+        "{setup: [account.yaml], serviceaccount: default/limited, steps: [{run: sh step.sh}]}",
+        "--faults lost-response -- sh operator.sh",
+        &[
+            "refuses `create configmaps in namespace default` with 403",
+            "exit 2",
+        ],
+    );
+}
+
+#[test]
+fn operator_that_reacts_to_no_step_is_vacuous() {
+    assert_verdict(
+        IDLE_SCENARIO,
+        "--faults down -- sh operator.sh",
+        &["The operator wrote nothing in any step", "exit 3"],
+    );
+}
+
+#[test]
+fn crash_and_fault_that_fits_no_call_are_reported() {
+    assert_verdict(
+        "{steps: [{run: sh step.sh}], skip: ['error-500@0:get:configmaps:1']}",
+        "--faults error-500,watch-cut -- sh operator.sh exit 7",
+        &[
+            "error-500@1:create:configmaps:1: the operator exited in step 1 (exit status: 7)",
+            "1 passed, 0 failed",
+            "watch-cut fits none of the operator's calls",
+            "exit 3",
+        ],
+    );
+}
+
+#[test]
+fn start_has_its_own_timeout() {
+    assert_verdict(
+        IDLE_SCENARIO,
+        "--timeout 10s -- sh -c 'sleep 13; sh operator.sh'",
+        &["The operator wrote nothing in any step", "exit 3"],
+    );
+    assert_verdict(
+        IDLE_SCENARIO,
+        "--jobs 1 --start-timeout 1s -- sleep 600",
+        &["or become the leader, within --start-timeout", "exit 2"],
+    );
+}
+
+/// The third run fails in step 1, and its repetition in step 2.
+#[test]
+fn failure_that_repeats_differently_is_unconfirmed() {
+    let scenario = "
+skip: [down@2]
+steps:
+- run: echo >>runs; test $(wc -l <runs) -ne 3 && sh step.sh
+- run: test $(wc -l <runs) -ne 4
+";
+    assert_verdict(
+        scenario,
+        "--faults down -- sh operator.sh",
+        &[
+            "unconfirmed: a second run did not have the same symptom",
+            "exit 2",
+        ],
+    );
+}
+
+#[test]
+fn failure_that_needs_no_fault_is_unconfirmed() {
+    assert_verdict(
+        "steps: [{run: 'echo >>runs; test $(wc -l <runs) -le 2 && sh step.sh'}]",
+        "--faults down -- sh operator.sh",
+        &["unconfirmed: a new run without faults failed too", "exit 2"],
+    );
+}
+
+#[test]
+fn interrupted_test_writes_a_failed_report() {
+    assert_verdict(
+        IDLE_SCENARIO,
+        "--jobs 1 -- sh -c 'kill -INT $PPID; sleep 600'",
+        &["; interrupted", "exit 2"],
+    );
+}
