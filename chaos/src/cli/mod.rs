@@ -47,9 +47,9 @@ pub enum ChaosCommand {
     Real(WithOutput<RealArgs>),
     /// Test an operator with a fault at each of its API calls
     ///
-    /// Exit codes: 0 if every fault led to the same objects as the run without faults; 1 if one did
-    /// not; 2 if the test could not be carried out; 3 if more than a quarter of the faults hit no
-    /// call.
+    /// Exit codes: 0 if every fault led to the same objects as the run without faults; 1 if a
+    /// finding is confirmed; 2 if findings are unconfirmed, or the test could not be carried out; 3
+    /// if the operator did no work, or too few faults hit it.
     Operator(WithOutput<crate::operator::args::OperatorArgs>),
     /// Inject one fault into pods or an API client of a running cluster
     ///
