@@ -26,6 +26,21 @@ use super::state::Egress;
 /// How much of an error response's body is quoted in the error message.
 const MAX_ERROR_BODY_BYTES: usize = 512;
 
+/// Resolves empty, `.` and `..` segments, as client-go does. envtest's URLs have two slashes after
+/// the port. A trailing slash stays, because a redirect that adds it would not be followed.
+fn clean_path(path: &str) -> String {
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => segments.truncate(segments.len().saturating_sub(1)),
+            _ => segments.push(segment),
+        }
+    }
+    segments.extend(path.ends_with('/').then_some(""));
+    format!("/{}", segments.join("/"))
+}
+
 impl Egress {
     /// Posts JSON to a webhook and returns its JSON response. Errors use kube-apiserver's wording.
     pub(crate) async fn call_webhook(
@@ -62,8 +77,9 @@ impl Egress {
             .await
             .map_err(|e| post_error(ConnectionError::other(e)))?;
         let body = Bytes::from(review.to_string());
+        let path = clean_path(&endpoint.path);
         let request = || {
-            Request::post(format!("{}?timeout={timeout_seconds}s", endpoint.path))
+            Request::post(format!("{path}?timeout={timeout_seconds}s"))
                 .header(header::HOST, &endpoint.host_port)
                 .header(header::CONTENT_TYPE, "application/json")
                 .header(header::ACCEPT, "application/json")
@@ -276,5 +292,22 @@ async fn read_json_response(response: Response<Incoming>) -> Result<Value, Webho
             Err(WebhookCallError::Server(text))
         }
         status => Err(WebhookCallError::Status(status.as_u16())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_cleaned() {
+        for (path, expected) in [
+            ("//mutate", "/mutate"),
+            ("/a/./b/../c/", "/a/c/"),
+            ("/..", "/"),
+            ("/", "/"),
+        ] {
+            assert_eq!(clean_path(path), expected);
+        }
     }
 }
