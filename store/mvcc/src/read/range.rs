@@ -129,8 +129,8 @@ fn execute_range(
 /// Returns the first `limit` keys of a range at a revision, and whether more follow.
 ///
 /// Unlike [`range`], this does not count the remaining keys. Its cost is proportional to the
-/// result, so a large range can be read in pages. A page also ends with the value that takes it
-/// past [`MAX_STORE_PAGE_BYTES`].
+/// result, so a large range can be read in pages. A page also ends with the key or value that takes
+/// it past [`MAX_STORE_PAGE_BYTES`].
 ///
 /// # Errors
 /// See [`range`].
@@ -146,45 +146,73 @@ pub fn range_page(
     }
     let revisions = state::current_revisions(view)?;
     let at = revisions.resolve(at)?;
-    let mut kvs = Vec::new();
-    let mut more = false;
     if range.is_empty() {
-        return Ok((kvs, false));
+        return Ok((Vec::new(), false));
     }
+    let mut page = Page {
+        limit,
+        keys_only,
+        ..Page::default()
+    };
     if range.is_single() {
         let found = if at == revisions.revision {
             state::latest(view, &range.start)?
         } else {
             state::version_at(view, &range.start, at)?
         };
-        kvs.extend(found);
+        if let Some(kv) = found {
+            page.add(view, kv)?;
+        }
     } else if keys_only && at == revisions.revision {
-        for record in live_keys(view, range).take(limit.saturating_add(1)) {
+        for record in live_keys(view, range) {
             let (key, meta) = record?;
-            kvs.push(state::without_value(key, &meta));
+            page.add(view, state::without_value(key, &meta))?;
+            if page.more {
+                break;
+            }
         }
     } else {
-        let mut bytes = 0;
         walk_at(view, range, at, &mut |kv_key, stamp, record| {
-            if kvs.len() == limit || bytes >= MAX_STORE_PAGE_BYTES {
-                more = true;
-                return Ok(Walk::Stop);
+            let key = keys::user_key(kv_key)?;
+            if let Some(kv) = state::key_value(key, stamp.main, KeyVersion::decode(record)?) {
+                page.add(view, kv)?;
             }
-            bytes += record.len();
-            kvs.extend(state::key_value(
-                keys::user_key(kv_key)?,
-                stamp.main,
-                KeyVersion::decode(record)?,
-            ));
-            Ok(Walk::Continue)
+            Ok(if page.more {
+                Walk::Stop
+            } else {
+                Walk::Continue
+            })
         })?;
     }
-    more |= kvs.len() > limit;
-    kvs.truncate(limit);
-    if keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+    Ok((page.kvs, page.more))
+}
+
+/// Collects the result of [`range_page`].
+#[derive(Default)]
+struct Page {
+    limit: usize,
+    keys_only: bool,
+    kvs: Vec<KeyValue>,
+    /// The size of the keys and values that were read, even if only the keys are kept.
+    bytes: usize,
+    more: bool,
+}
+
+impl Page {
+    /// Adds `kv`, or sets `more` if the page is full.
+    fn add(&mut self, view: &dyn View, mut kv: KeyValue) -> Result<(), ViewError> {
+        if self.kvs.len() == self.limit || self.bytes >= MAX_STORE_PAGE_BYTES {
+            self.more = true;
+            return Ok(());
+        }
+        self.bytes += kv.key.len() + kv.value.len();
+        if self.keys_only {
+            kv.value = Bytes::new();
+        }
+        charge(view, &kv)?;
+        self.kvs.push(kv);
+        Ok(())
     }
-    Ok((kvs, more))
 }
 
 /// The strategy for reading a range.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kontiki_base::kv::{DeleteReq, PutReq, RangeReq};
 use kontiki_base::{KeyRange, Revision};
 use kontiki_mvcc::Scan;
-use kontiki_mvcc::{Command, MemView, Space, View, ViewError, range};
+use kontiki_mvcc::{Command, MemView, Space, View, ViewError, range, range_page};
 
 use crate::util::{Store, key_range};
 
@@ -135,5 +135,20 @@ fn page_at_old_revision_reads_only_its_own_values() {
             versions_read <= PAGE_SIZE + 2 * extra_reads,
             "the page starting at {first} read {versions_read} versions"
         );
+    }
+}
+
+#[test]
+fn page_of_large_keys_is_limited_by_size() {
+    let mut store = Store::default();
+    let key_bytes = kontiki_base::limits::MAX_STORE_PAGE_BYTES / 2;
+    for extra in 0..3 {
+        put(&mut store, vec![b'k'; key_bytes + extra].into());
+    }
+    let keys = KeyRange::prefix("k");
+    for keys_only in [false, true] {
+        let (kvs, more) =
+            range_page(&store.view, &keys, Revision::ZERO, PAGE_SIZE, keys_only).unwrap();
+        assert_eq!((kvs.len(), more), (2, true), "keys_only={keys_only}");
     }
 }
