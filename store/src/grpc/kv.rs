@@ -1,12 +1,7 @@
 //! The `etcdserverpb.KV` service.
 
-use std::pin::Pin;
-
-use bytes::{BufMut as _, BytesMut};
-use futures::Stream;
 use kontiki_base::ids::Revision;
-use kontiki_base::key::{KeyRange, RangeEnd};
-use kontiki_base::kv::{Consistency, KvError, RangeReq, RangeRes, SortOrder, SortTarget};
+use kontiki_base::kv::KvError;
 use kontiki_mvcc::{Command, is_read_only, validate};
 use kontiki_proto::convert::error::{EtcdError, kv_status};
 use kontiki_proto::convert::request::BadTxn;
@@ -16,13 +11,10 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::Api;
+use super::range_stream::ChunkStream;
 use super::write_response::Returned;
 use crate::auth::Caller;
 use crate::config::RequestLimits;
-
-/// Number of keys in the first chunk of a `RangeStream`. Later chunks grow or shrink towards
-/// `max_request_bytes`.
-const FIRST_CHUNK_KEYS: usize = 10;
 
 fn check_request_size(message: &impl Message, limits: RequestLimits) -> Result<(), Status> {
     if message.encoded_len() > limits.max_request_bytes {
@@ -131,56 +123,16 @@ impl pb::kv_server::Kv for Api {
             .map(Response::new)
     }
 
-    type RangeStreamStream =
-        Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
+    type RangeStreamStream = ChunkStream;
 
     async fn range_stream(
         &self,
         req: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let caller = Caller::from_request(&req);
-        let req = req.into_inner();
-        if req.key.is_empty() {
-            return Err(EtcdError::EmptyKey.status());
-        }
-        let req = request::range_from_wire(req)?;
-        if req.target != SortTarget::Key || req.order == SortOrder::Descend {
-            return Err(EtcdError::StreamSort.status());
-        }
-        if [req.min_mod, req.max_mod, req.min_create, req.max_create]
-            .iter()
-            .any(|r| *r != Revision::ZERO)
-        {
-            return Err(EtcdError::StreamFilter.status());
-        }
-        if req.consistency == Consistency::Linearizable {
-            self.ensure_not_learner()?;
-            self.service
-                .reader
-                .read_barrier()
-                .await
-                .map_err(|e| kv_status(&e))?;
-        }
-        self.service
-            .for_caller(&caller)
-            .check_read_permission(&req.range)
+        self.handle_range_stream(caller, req.into_inner())
             .await
-            .map_err(|e| kv_status(&e))?;
-        let state = Some(RangeChunks {
-            api: self.clone(),
-            remaining_limit: req.limit,
-            req,
-            chunk_keys: FIRST_CHUNK_KEYS,
-            count: None,
-            revision: None,
-        });
-        Ok(Response::new(Box::pin(futures::stream::try_unfold(
-            state,
-            |state| async move {
-                let Some(chunks) = state else { return Ok(None) };
-                chunks.next().await.map(Some)
-            },
-        ))))
+            .map(Response::new)
     }
 
     async fn put(&self, req: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
@@ -234,90 +186,4 @@ impl pb::kv_server::Kv for Api {
             header: self.current_header(),
         }))
     }
-}
-
-/// The state of a `RangeStream`: a range that is sent in chunks, all read at the same revision.
-struct RangeChunks {
-    api: Api,
-    /// The request for the part of the range that has not been read yet.
-    req: RangeReq,
-    /// Number of keys that may still be sent. 0 means no limit.
-    remaining_limit: usize,
-    /// Number of keys in the next chunk.
-    chunk_keys: usize,
-    /// Total number of keys in the range. `None` until the first chunk has been read.
-    count: Option<i64>,
-    /// The store's revision when the first chunk was read. A client that watches from this revision
-    /// misses no write.
-    revision: Option<Revision>,
-}
-
-impl RangeChunks {
-    async fn next(mut self) -> Result<(pb::RangeStreamResponse, Option<Self>), Status> {
-        let max_keys = if self.remaining_limit == 0 {
-            self.chunk_keys
-        } else {
-            self.chunk_keys.min(self.remaining_limit)
-        };
-        let chunk = self
-            .api
-            .service
-            .reader
-            .page_local(&self.req, max_keys, self.count.is_none())
-            .await
-            .map_err(|e| kv_status(&e))?;
-        let count = *self.count.get_or_insert(chunk.count);
-        // The first chunk pins the revision.
-        let revision = *self.revision.get_or_insert(chunk.revision);
-        self.req.at = if self.req.at == Revision::ZERO {
-            revision
-        } else {
-            self.req.at
-        };
-        let limit_reached = self.remaining_limit != 0 && chunk.kvs.len() == self.remaining_limit;
-        let last_key = chunk.kvs.last().map(|kv| kv.key.clone());
-        let (true, false, Some(last_key)) = (chunk.more, limit_reached, last_key) else {
-            let header = self.api.header(revision);
-            let range_response = Some(response::range_to_wire(RangeRes { count, ..chunk }, header));
-            return Ok((pb::RangeStreamResponse { range_response }, None));
-        };
-        if self.remaining_limit != 0 {
-            self.remaining_limit -= chunk.kvs.len();
-        }
-        self.req.range = range_after_key(&self.req.range, &last_key);
-        let chunk = response::range_to_wire(
-            RangeRes {
-                more: false,
-                count: 0,
-                ..chunk
-            },
-            None,
-        );
-        let target_bytes = self.api.service.request_limits.max_request_bytes;
-        self.chunk_keys = match chunk.encoded_len() {
-            len if len * 2 <= target_bytes => self.chunk_keys.saturating_mul(2),
-            len if len > target_bytes => (self.chunk_keys / 2).max(1),
-            _ => self.chunk_keys,
-        };
-        Ok((
-            pb::RangeStreamResponse {
-                range_response: Some(chunk),
-            },
-            Some(self),
-        ))
-    }
-}
-
-/// Returns the part of `range` that sorts after `key`.
-fn range_after_key(range: &KeyRange, key: &[u8]) -> KeyRange {
-    let mut start = BytesMut::with_capacity(key.len() + 1);
-    start.put_slice(key);
-    start.put_u8(0);
-    let start = start.freeze();
-    let end = match &range.end {
-        // A single-key range has no further keys, so the result is an empty range.
-        RangeEnd::Single => RangeEnd::Before(start.clone()),
-        end => end.clone(),
-    };
-    KeyRange { start, end }
 }

@@ -1,6 +1,7 @@
 //! The etcd v3 gRPC services, one module each. All are thin adapters over [`Service`].
 //!
 //! - `kv`, `watch`, `lease`, `cluster`, `auth`: the `etcdserverpb` services of the same names.
+//! - `range_stream`: `KV.RangeStream`.
 //! - `maintenance`, `snapshot`: `etcdserverpb.Maintenance`.
 //! - `lock`, `election`: `v3lockpb.Lock` and `v3electionpb.Election`, both built on `wait_queue`.
 //! - `leadership`: `kontiki.store.v1.Leadership`, the members' election history.
@@ -23,6 +24,7 @@ mod maintenance;
 pub(crate) mod memory;
 mod message_counter;
 mod middleware;
+mod range_stream;
 mod snapshot;
 #[cfg(test)]
 mod tests;

@@ -220,7 +220,7 @@ impl Reader {
         count: bool,
     ) -> Result<RangeRes, KvError> {
         self.metrics.ranges.inc();
-        let view = self.views.view();
+        let view = meter::wrap(self.views.view());
         let req = req.clone();
         let read = move || {
             let range = &req.range;

@@ -114,6 +114,23 @@ impl AuthorizedService<'_> {
         .await
     }
 
+    /// Reads one page of a range, like [`Reader::page_local`](crate::read::Reader::page_local).
+    pub(crate) async fn page_local(
+        &self,
+        req: &RangeReq,
+        limit: usize,
+        count: bool,
+    ) -> Result<RangeRes, KvError> {
+        self.service.quota.check_serving()?;
+        let range = req.range.clone();
+        self.authorized_read(
+            false,
+            move |view, identity| auth::authorize_read(view, identity, &range),
+            || self.service.reader.page_local(req, limit, count),
+        )
+        .await
+    }
+
     /// Writes a key.
     pub(crate) async fn put(&self, req: PutReq) -> Result<PutRes, KvError> {
         self.service.metrics.puts.inc();

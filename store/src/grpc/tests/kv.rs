@@ -3,7 +3,6 @@
 use kontiki_base::limits;
 use pb::request_op::Request;
 use pb::response_op::Response;
-use tokio_stream::StreamExt as _;
 
 use super::*;
 
@@ -411,79 +410,6 @@ async fn invalid_txns_are_rejected_as_in_etcd() {
         1,
         "nothing was written"
     );
-}
-
-#[tokio::test]
-async fn range_stream_matches_range() {
-    let server = &start_server().await;
-    for n in 0..137 {
-        server.put(&format!("s{n:03}"), &"x".repeat(n)).await;
-    }
-    for limit in [0, 1, 10, 25, 137, 500] {
-        let req = pb::RangeRequest {
-            limit,
-            ..range("s", "t")
-        };
-        let expected = server.kv().range(req.clone()).await.unwrap().into_inner();
-        let mut stream = server.kv().range_stream(req).await.unwrap().into_inner();
-        let mut kvs = Vec::new();
-        let mut last = None;
-        while let Some(chunk) = stream.next().await {
-            let chunk = chunk.unwrap().range_response.unwrap();
-            assert!(last.is_none(), "only the last chunk has a header");
-            kvs.extend(chunk.kvs.clone());
-            last = chunk.header.is_some().then_some(chunk);
-        }
-        let last = last.unwrap();
-        assert_eq!(
-            (kvs, last.count, last.more),
-            (expected.kvs, expected.count, expected.more),
-            "limit {limit}"
-        );
-    }
-    let sorted = pb::RangeRequest {
-        sort_order: 2,
-        ..range("s", "t")
-    };
-    let text = "RangeStream does not support custom sort orders".to_owned();
-    assert_eq!(
-        code_and_message(server.kv().range_stream(sorted).await),
-        (Code::Unimplemented, text)
-    );
-}
-
-/// A client that watches from the header's revision must not miss a write that was made during the
-/// stream.
-#[tokio::test]
-async fn range_stream_reports_revision_of_first_chunk() {
-    use pb::kv_server::Kv as _;
-    let server = &start_server().await;
-    for n in 0..30 {
-        server.put(&format!("s{n:02}"), "v").await;
-    }
-    // Call the service directly, because a channel would read ahead.
-    let api = crate::grpc::Api {
-        service: std::sync::Arc::clone(&server.member.service),
-    };
-    for (revision, expected) in [(0, 31), (31, 32)] {
-        let req = pb::RangeRequest {
-            revision,
-            ..range("s", "t")
-        };
-        let mut stream = api
-            .range_stream(tonic::Request::new(req))
-            .await
-            .unwrap()
-            .into_inner();
-        let mut chunks = vec![stream.next().await.unwrap().unwrap()];
-        server.put("s99", "later").await;
-        while let Some(chunk) = stream.next().await {
-            chunks.push(chunk.unwrap());
-        }
-        let last = chunks.pop().unwrap().range_response.unwrap();
-        assert!(!chunks.is_empty(), "expected more than one chunk");
-        assert_eq!((last.header.unwrap().revision, last.count), (expected, 30));
-    }
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ mod kv;
 mod lease;
 mod memory;
 mod other_services;
+mod range_stream;
 mod watch;
 
 use std::net::SocketAddr;
