@@ -57,8 +57,8 @@ pub struct StoreHandle {
 }
 
 impl Store {
-    /// Opens or creates the member and starts serving. Returns before a leader is known. Must be
-    /// called inside a tokio runtime.
+    /// Opens or creates the member and starts serving. Returns before a leader is known, unless
+    /// this member is the only voter. Must be called inside a tokio runtime.
     ///
     /// # Errors
     /// Returns a [`StoreError`] if startup fails, in which case nothing is left running.
@@ -220,6 +220,9 @@ async fn serve(
             .auto_heal_timeout
             .map(|timeout| crate::server::auto_heal::spawn(Arc::clone(&service), timeout)),
     );
+    // Early clients wait in the accept queue meanwhile. Otherwise their first health check would
+    // fail, and cost them a whole polling interval.
+    node.elect_if_sole_voter().await;
     // Limit connections across all ports, so that the engine and the WAL have enough file
     // descriptors.
     let clients = kontiki_proto::files::connections(config.connections.max_connections);

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
@@ -120,5 +121,26 @@ async fn failed_start_closes_the_database() {
             files.find(|file| file.starts_with(&data) && file.ends_with("LOG")),
             None
         );
+    }
+}
+
+#[tokio::test]
+async fn sole_voter_leads_before_it_serves() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = || {
+        let data = dir.path().join("data");
+        let mut config = StoreConfig::single_node("solo", data, Arc::new(SystemEnv::new()));
+        // No Raft timer may be needed.
+        let day = Duration::from_secs(86_400);
+        config.timings.heartbeat = day;
+        config.timings.election = (day * 7, day * 10);
+        config
+    };
+    for term in [1, 2] {
+        let starting = Box::pin(start_with_lock_retry(config));
+        let store = in_time("the member should start", starting).await.unwrap();
+        let raft = store.service().raft_status();
+        assert_eq!((raft.leader, raft.term.get()), (Some(raft.id), term));
+        store.shutdown().await;
     }
 }

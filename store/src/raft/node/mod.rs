@@ -38,7 +38,7 @@ pub use super::config::{InitialMember, RaftConfig, StartError, Storage, Timings}
 use super::consensus::{Consensus, DiskSpace, LeaderHandler, Member, RaftStatus};
 use super::corruption::{rebuild, scrub};
 use super::inner::Inner;
-use super::leadership::{disk_stall, leader_timeout, reachability, transfer};
+use super::leadership::{disk_stall, leader_timeout, reachability, sole_voter, transfer};
 use super::membership::{change, query, removal, vitals};
 use super::requests::read_barrier::ReadBarrier;
 use super::wire::admin::AdminRequest;
@@ -143,6 +143,12 @@ impl RaftNode {
             barrier,
             tasks,
         }))
+    }
+
+    /// If this member is the only voter, waits until it leads, for at most one election timeout.
+    pub(crate) fn elect_if_sole_voter(&self) -> BoxFuture<'static, ()> {
+        let inner = self.inner.clone();
+        Box::pin(async move { sole_voter::elect(&inner).await })
     }
 
     /// Returns the handler for incoming peer messages.
