@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_base::ids::{LogPos, MemberId};
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -345,7 +347,7 @@ const RESERVE_BYTES: u64 = 32 << 20;
 /// Calls `open`. If that fails, deletes the reserve file and retries once. Afterwards, recreates
 /// the reserve if there is enough space.
 fn with_reserve<T>(dir: &Path, open: impl Fn() -> Result<T, StartError>) -> Result<T, StartError> {
-    let reserve = dir.join("reserve");
+    let reserve = dir.join(RESERVE_FILE);
     let opened = match open() {
         Err(error) if reserve.exists() => {
             tracing::warn!(
@@ -358,14 +360,38 @@ fn with_reserve<T>(dir: &Path, open: impl Fn() -> Result<T, StartError>) -> Resu
         }
         other => other?,
     };
-    if !reserve.exists()
-        && let Err(error) = FsDisk::open(dir).and_then(|disk| disk.create("reserve", RESERVE_BYTES))
-    {
+    // A crash can leave the file short.
+    let is_allocated = reserve
+        .metadata()
+        .is_ok_and(|file| file.len() >= RESERVE_BYTES);
+    if !is_allocated && let Err(error) = allocate_reserve(dir) {
         tracing::warn!(%error, "cannot allocate the disk reserve");
     }
     Ok(opened)
 }
 
+/// Writing the reserve can take longer than the rest of a first start, so that is left to file
+/// systems without `fallocate`.
+fn allocate_reserve(dir: &Path) -> std::io::Result<()> {
+    let path = dir.join(RESERVE_FILE);
+    let file = std::fs::File::create(&path)?;
+    let Err(errno) = fallocate(
+        file,
+        FallocateFlags::empty(),
+        0,
+        RESERVE_BYTES.cast_signed(),
+    ) else {
+        return Ok(());
+    };
+    // A partial allocation may hold the last free blocks of the disk.
+    std::fs::remove_file(&path)?;
+    match errno {
+        Errno::ENOSPC | Errno::EDQUOT => Err(errno.into()),
+        _ => FsDisk::open(dir)?.create(RESERVE_FILE, RESERVE_BYTES),
+    }
+}
+
+const RESERVE_FILE: &str = "reserve";
 const VOTED_MARKER_FILE: &str = "has-voted";
 const ROLLBACK_MARKER_FILE: &str = "rolled-back";
 const ELECTION_HISTORY_FILE: &str = "leadership";
@@ -563,6 +589,15 @@ mod tests {
             )))
             .is_err()
         );
+    }
+
+    #[test]
+    fn short_reserve_is_allocated_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = dir.path().join(RESERVE_FILE);
+        std::fs::write(&reserve, b"").unwrap();
+        with_reserve(dir.path(), || Ok(())).unwrap();
+        assert_eq!(reserve.metadata().unwrap().len(), RESERVE_BYTES);
     }
 
     #[test]
