@@ -216,6 +216,16 @@ mod tests {
         );
     }
 
+    /// envtest passes the flag only if a line of the help starts with it.
+    #[test]
+    fn etcd_help_lists_unsafe_no_fsync() {
+        let help = Cli::try_parse_from(normalize("etcd --help"))
+            .unwrap_err()
+            .to_string();
+        let is_flag = |line: &str| line.trim_start().starts_with("--unsafe-no-fsync");
+        assert!(help.lines().any(is_flag), "{help}");
+    }
+
     #[test]
     fn etcd_version_matches_etcd_output() {
         let version_for =

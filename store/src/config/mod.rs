@@ -80,6 +80,8 @@ pub struct StoreConfig {
     pub name: String,
     /// The data directory. It is created if missing, but its parent must exist.
     pub data_dir: PathBuf,
+    /// etcd's `--unsafe-no-fsync`: writes are acknowledged from the page cache.
+    pub unsafe_no_fsync: bool,
     /// Client listeners; empty for a store that is only used in process. Port 0 picks a free port.
     pub listen_clients: Vec<ListenUrl>,
     /// Listeners that serve only metrics and health checks.
@@ -154,6 +156,7 @@ impl StoreConfig {
         Self {
             name: name.into(),
             data_dir,
+            unsafe_no_fsync: false,
             listen_clients: vec![ListenUrl::plain(loopback)],
             listen_metrics: Vec::new(),
             advertise_client_urls: Vec::new(),

@@ -37,7 +37,7 @@ const MAX_ELECTION_TIMEOUT_MS: u64 = 50_000;
 /// The result of converting flags to a configuration.
 pub struct ParsedFlags {
     pub config: StoreConfig,
-    /// Messages to log about flags that were set but are ignored, with the reason.
+    /// Messages to log about flags that were set but are ignored or unsafe, with the reason.
     pub warnings: Vec<String>,
 }
 
@@ -60,7 +60,13 @@ pub fn log_level(flags: &FlagValues) -> Result<&'static str, FlagError> {
 /// # Errors
 /// Returns a [`FlagError`] that names the flag and says how to fix it.
 pub fn apply(flags: &FlagValues, env: Arc<dyn Env>) -> Result<ParsedFlags, FlagError> {
-    let warnings = check_ignored_flags(flags)?;
+    let mut warnings = check_ignored_flags(flags)?;
+    let unsafe_no_fsync = bool_flag(flags, "unsafe-no-fsync")?;
+    if unsafe_no_fsync {
+        warnings.push(
+            "--unsafe-no-fsync is set: a crash of the host can lose or corrupt the data".into(),
+        );
+    }
     log_level(flags)?;
     let name = non_empty_flag(flags, "name")?;
     let data_dir_flag = flags.get("data-dir");
@@ -89,6 +95,7 @@ pub fn apply(flags: &FlagValues, env: Arc<dyn Env>) -> Result<ParsedFlags, FlagE
         name: name.to_owned(),
         // Use a subdirectory, as `kontiki server` does.
         data_dir: data_dir.join("store"),
+        unsafe_no_fsync,
         listen_clients,
         listen_metrics: listen_urls_flag(flags, "listen-metrics-urls")?,
         advertise_client_urls,
@@ -626,6 +633,19 @@ mod tests {
         ] {
             let output = error_for(line);
             assert!(output.contains(expected), "{line}: {output}");
+        }
+    }
+
+    #[test]
+    fn fsync_is_off_only_on_request_and_with_a_warning() {
+        for (line, is_off) in [
+            ("", false),
+            ("unsafe-no-fsync=false", false),
+            ("unsafe-no-fsync", true),
+        ] {
+            let parsed = apply(&parse_flags(line), Arc::new(SystemEnv::new())).unwrap();
+            assert_eq!(parsed.config.unsafe_no_fsync, is_off, "{line}");
+            assert_eq!(parsed.warnings.len(), usize::from(is_off), "{line}");
         }
     }
 

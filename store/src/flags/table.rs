@@ -262,11 +262,12 @@ const CONSENSUS_FLAGS: &[Flag] = &[
         "",
         "the WAL is in the data directory; to move it, mount a disk at its `log` directory",
     ),
-    ignored(
+    supported(
         "unsafe-no-fsync",
         Bool,
         "false",
-        "every write is fsynced before it is acknowledged",
+        "Acknowledge writes without an fsync. Only for tests: \
+         a crash of the host can lose or corrupt the data",
     ),
     unsupported(
         "force-new-cluster",

@@ -82,6 +82,8 @@ pub enum Storage {
         /// Memory settings of the engine.
         engine: crate::engine::rocks::RocksOptions,
         wal: WalOptions,
+        /// Never fsyncs the WAL, so a crash of the host can lose or corrupt the data.
+        unsafe_no_fsync: bool,
     },
     /// Components supplied by the caller, for tests and the simulator.
     Parts {

@@ -349,6 +349,7 @@ fn raft_config(
             path: config.data_dir.clone(),
             engine: config.buffer_sizes.engine_options(),
             wal: config.buffer_sizes.wal_options(),
+            unsafe_no_fsync: config.unsafe_no_fsync,
         }),
         id: None,
         net: meter.wrap_net(net),

@@ -70,24 +70,29 @@ impl FsDisk {
     }
 }
 
-const UNFINISHED_SUFFIX: &str = ".unfinished";
+pub(super) const UNFINISHED_SUFFIX: &str = ".unfinished";
+
+/// Returns the sorted names of the files in `dir`, and deletes those whose creation was interrupted.
+pub(super) fn list_finished_files(dir: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        let Ok(name) = entry.file_name().into_string() else {
+            continue;
+        };
+        if name.ends_with(UNFINISHED_SUFFIX) {
+            std::fs::remove_file(entry.path())?;
+        } else {
+            names.push(name);
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
 
 impl WalDisk for FsDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        for entry in std::fs::read_dir(&self.dir)? {
-            let entry = entry?;
-            let Ok(name) = entry.file_name().into_string() else {
-                continue;
-            };
-            if name.ends_with(UNFINISHED_SUFFIX) {
-                std::fs::remove_file(entry.path())?;
-            } else {
-                names.push(name);
-            }
-        }
-        names.sort_unstable();
-        Ok(names)
+        list_finished_files(&self.dir)
     }
 
     fn create(&self, name: &str, len: u64) -> io::Result<()> {

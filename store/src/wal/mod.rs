@@ -48,7 +48,7 @@
 //! - `recovery`: replays the segments at startup.
 //! - `state`: the state that the writer shares with readers.
 //! - `spare`: preallocated and recycled segment files.
-//! - [`disk`], `direct_io`, [`sim`]: file access, real and simulated.
+//! - [`disk`], `direct_io`, `unsynced`, [`sim`]: file access, real and simulated.
 //! - `fsync_meter`: measures fsync latency.
 //! - [`inspect`]: reads a WAL without modifying it.
 
@@ -63,6 +63,7 @@ mod spare;
 mod state;
 #[cfg(test)]
 mod suite;
+mod unsynced;
 mod writer;
 
 use std::sync::Arc;
@@ -80,6 +81,7 @@ pub use record::{Vote, WalEntry};
 pub use state::{DiskRead, WalRead};
 use state::{Failure, SharedState};
 use tokio::sync::mpsc;
+pub(crate) use unsynced::UnsyncedDisk;
 use writer::{Job, RunOutcome, WalWriter, WriteOp};
 
 /// Segment sizes and memory limits of the WAL.

@@ -15,7 +15,8 @@ use super::sim::SimDisk;
 use super::spare::SparePool;
 use super::writer::activate_segment;
 use super::{
-    FsDisk, Vote, Wal, WalDisk, WalEntry, WalError, WalOptions, WalRead, WalRunner, WriteCallback,
+    FsDisk, UnsyncedDisk, Vote, Wal, WalDisk, WalEntry, WalError, WalOptions, WalRead, WalRunner,
+    WriteCallback,
 };
 
 const SEGMENT_BYTES: u32 = 16 << 10;
@@ -552,6 +553,31 @@ async fn segments_start_small_and_grow_with_use() {
         read(&open(&disk, &growing), 1, 2, 1).unwrap()[0].body.len(),
         40_000
     );
+}
+
+#[tokio::test]
+async fn wal_survives_restarts_with_and_without_fsync() {
+    let dir = tempfile::tempdir().unwrap();
+    let synced: Arc<dyn WalDisk> = Arc::new(FsDisk::open(dir.path()).unwrap());
+    let unsynced: Arc<dyn WalDisk> = Arc::new(UnsyncedDisk::open(dir.path()).unwrap());
+    // A preallocation thread could outlive its WAL.
+    let options = WalOptions {
+        max_spares: 0,
+        ..options()
+    };
+    let mut model = Model::default();
+    for (index, disk) in (1..).zip([&unsynced, &synced, &unsynced, &unsynced, &synced]) {
+        let wal = Wal::open(Arc::clone(disk), options.clone(), WalRunner::Thread, index).unwrap();
+        assert_eq!(observe(&wal), model);
+        let append = Op::Append(vec![WalEntry {
+            pos: pos(2, index),
+            kind: 1,
+            body: Bytes::from(vec![7; 5_000]),
+        }]);
+        model.apply(&append);
+        submit(&wal, append).await.await.unwrap().unwrap();
+        wal.close().await;
+    }
 }
 
 #[tokio::test]

@@ -39,7 +39,7 @@ use crate::raft::transport::network::Network;
 use crate::raft::types::{Peer, StoredMembership};
 use crate::raft::wire::decode_membership;
 use crate::wal::disk::create_dir_durably;
-use crate::wal::{FsDisk, FsyncMeter, Wal, WalDisk, WalError, WalOptions, WalRunner};
+use crate::wal::{FsDisk, FsyncMeter, UnsyncedDisk, Wal, WalDisk, WalError, WalOptions, WalRunner};
 
 struct OpenedStorage {
     engine: Arc<dyn Engine>,
@@ -434,7 +434,7 @@ fn open_storage(storage: Storage, cluster: u64) -> Result<OpenedStorage, StartEr
             owner,
             inline,
         } => {
-            recreate_dir(&scratch)?;
+            recreate_dir(&scratch, false)?;
             let stored_id = *owner.lock();
             Ok(OpenedStorage {
                 engine,
@@ -451,20 +451,26 @@ fn open_storage(storage: Storage, cluster: u64) -> Result<OpenedStorage, StartEr
             path,
             engine,
             wal: wal_options,
+            unsafe_no_fsync,
         } => {
             let dir_error =
                 |e: std::io::Error| StartError::DataDir(format!("{}: {e}", path.display()));
-            create_dir_durably(&path).map_err(dir_error)?;
+            create_dir(&path, unsafe_no_fsync).map_err(dir_error)?;
             let stored_id = identity::read_owner(&path, cluster)?;
             let scratch = path.join("snapshots");
-            recreate_dir(&scratch)?;
+            recreate_dir(&scratch, unsafe_no_fsync)?;
             let engine = with_reserve(&path, || {
                 RocksEngine::open(&path.join("engine"), engine.clone()).map_err(StartError::from)
             })?;
-            let disk = FsDisk::open(&path.join("log")).map_err(dir_error)?;
+            let wal_dir = path.join("log");
+            let disk: Arc<dyn WalDisk> = if unsafe_no_fsync {
+                Arc::new(UnsyncedDisk::open(&wal_dir).map_err(dir_error)?)
+            } else {
+                Arc::new(FsDisk::open(&wal_dir).map_err(dir_error)?)
+            };
             Ok(OpenedStorage {
                 engine: Arc::new(engine),
-                disk: Arc::new(disk),
+                disk,
                 wal_options,
                 scratch,
                 inline: false,
@@ -477,12 +483,20 @@ fn open_storage(storage: Storage, cluster: u64) -> Result<OpenedStorage, StartEr
 }
 
 /// Creates an empty directory, deleting anything that a crash left in it.
-fn recreate_dir(dir: &Path) -> Result<(), StartError> {
+fn recreate_dir(dir: &Path, unsafe_no_fsync: bool) -> Result<(), StartError> {
     let io_error = |e: std::io::Error| StartError::DataDir(format!("{}: {e}", dir.display()));
     if dir.exists() {
         std::fs::remove_dir_all(dir).map_err(io_error)?;
     }
-    create_dir_durably(dir).map_err(io_error)
+    create_dir(dir, unsafe_no_fsync).map_err(io_error)
+}
+
+fn create_dir(dir: &Path, unsafe_no_fsync: bool) -> std::io::Result<()> {
+    if unsafe_no_fsync {
+        std::fs::create_dir_all(dir)
+    } else {
+        create_dir_durably(dir)
+    }
 }
 
 async fn open_wal(

@@ -95,6 +95,7 @@ fn member_config(
                 tail_bytes: 64 << 10,
                 max_spares: 2,
             },
+            unsafe_no_fsync: false,
         }),
         net,
         env: Arc::new(SystemEnv::new()),
