@@ -4,16 +4,15 @@ use std::io;
 use std::path::Path;
 
 use super::data::{COVERAGE_CHECK, CheckRow, ReportData};
+use super::html;
 use super::junit::{Case, Status, Suite};
 use crate::check::{Outcome, counters, run_checks};
 use crate::history::History;
 use crate::history::file::HISTORY_FILE;
 
-const HTML_TEMPLATE: &str = include_str!("page.html");
+const SCRIPT: &str = include_str!("run.js");
 
-/// The text in the template that is replaced with the report data.
-const DATA_PLACEHOLDER: &str = "/*DATA*/null";
-/// The text in the template that is replaced with [`counters::LABELS`].
+/// The text in the script that is replaced with [`counters::LABELS`].
 const LABELS_PLACEHOLDER: &str = "/*LABELS*/null";
 
 /// Name of the HTML report in a run's directory.
@@ -60,16 +59,8 @@ pub fn write_history_and_reports(dir: &Path, history: &History) -> io::Result<()
 }
 
 pub fn render_html(data: &ReportData) -> String {
-    let json = serde_json::to_string(data).expect("serializing report data cannot fail");
-    // Escape the data so that it cannot terminate the enclosing script element.
-    let json = json
-        .replace('<', "\\u003c")
-        .replace('\u{2028}', "\\u2028")
-        .replace('\u{2029}', "\\u2029");
     let labels = serde_json::json!(counters::LABELS).to_string();
-    HTML_TEMPLATE
-        .replacen(LABELS_PLACEHOLDER, &labels, 1)
-        .replacen(DATA_PLACEHOLDER, &json, 1)
+    html::render(&SCRIPT.replacen(LABELS_PLACEHOLDER, &labels, 1), data)
 }
 
 /// Renders the JUnit report. A failed check is a failure, and a vacuous check is skipped. A run
@@ -152,13 +143,15 @@ mod tests {
         assert_eq!(json["verdict"], "fail");
         let page = read(HTML_FILE);
         assert!(
-            !page.contains(DATA_PLACEHOLDER) && page.contains("\\u003c/script>"),
+            page.contains("\\u003c/script>"),
             "client data must not terminate the script element"
         );
         assert!(
             !page.contains("http://") && !page.contains("https://"),
             "the page must be self-contained"
         );
+        let shown = ["Violated: ", "</script><b>", "drag to zoom"];
+        html::tests::assert_shows(&dir.path().join(HTML_FILE), &shown);
         let junit = read(JUNIT_FILE);
         assert!(
             junit.contains("failures=\"1\"")
