@@ -206,6 +206,30 @@ pub fn run_checks(history: &History) -> Vec<Outcome> {
     run_selected(history, |_| true)
 }
 
+/// Like [`run_checks`], for a history that may be unfinished. Such a history lacks the store's
+/// latest changes and the active faults, so the checks would report false violations. Only its
+/// alarms count.
+pub(crate) fn run_checks_if_finished(history: &History) -> Vec<Outcome> {
+    if history.ended_at.is_some() {
+        return run_checks(history);
+    }
+    let outcomes = CHECKS.iter().map(|check| Outcome {
+        check: check.name,
+        verdict: Verdict::Fail(alarms_of(history, check.name)),
+        counts: BTreeMap::new(),
+    });
+    outcomes
+        .filter(|outcome| !outcome.violations().is_empty())
+        .collect()
+}
+
+fn alarms_of(history: &History, check: &'static str) -> Vec<Violation> {
+    let alarms = history.alarms.iter().filter(|(name, _)| name == check);
+    alarms
+        .map(|(_, detail)| Violation::new(check, detail.clone()))
+        .collect()
+}
+
 /// Like [`run_checks`], but only for the checks whose names `is_selected` accepts.
 pub fn run_selected(history: &History, is_selected: fn(&str) -> bool) -> Vec<Outcome> {
     CHECKS
@@ -222,10 +246,7 @@ pub fn run_selected(history: &History, is_selected: fn(&str) -> bool) -> Vec<Out
                 Evaluator::NotImplemented(_) => return None,
             };
             debug_assert_eq!(outcome.check, check.name);
-            let alarms = history.alarms.iter().filter(|(name, _)| name == check.name);
-            let alarm_violations: Vec<Violation> = alarms
-                .map(|(_, detail)| Violation::new(check.name, detail.clone()))
-                .collect();
+            let alarm_violations = alarms_of(history, check.name);
             if !alarm_violations.is_empty() {
                 outcome.verdict = Verdict::Fail(
                     outcome

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::Args;
 
-use crate::check::{Outcome, Verdict, counters, run_checks};
+use crate::check::{Outcome, Verdict, counters, run_checks_if_finished};
 use crate::history::History;
 use crate::report::data::ReportData;
 use crate::report::files;
@@ -68,8 +68,9 @@ pub fn check(args: &CheckArgs) -> Result<CommandResult> {
     }
     let has_unproved_fault = history
         .conclusion
+        .as_ref()
         .is_some_and(|conclusion| !conclusion.unproved.is_empty());
-    let verdict = if has_unproved_fault || !data.ended {
+    let verdict = if has_unproved_fault || !data.ended || history.lacks_conclusion() {
         RunVerdict::Invalid
     } else {
         RunVerdict::Vacuous
@@ -95,7 +96,7 @@ pub fn report(args: &ReportArgs) -> Result<bool> {
 
 fn load_and_check(path: &Path) -> Result<(History, Vec<Outcome>)> {
     let history = History::read(path)?;
-    let outcomes = run_checks(&history);
+    let outcomes = run_checks_if_finished(&history);
     Ok((history, outcomes))
 }
 
@@ -175,7 +176,17 @@ mod tests {
             changes: vec![],
             ..good.clone()
         };
+        // The observer had not yet seen the acknowledged write.
+        let mut interrupted = bad.clone();
+        interrupted.ended_at = None;
+        let mut panicked = interrupted.clone();
+        panicked.alarms.push(("panic".into(), "server-1".into()));
+        let mut without_conclusion = good.clone();
+        without_conclusion.header.mode = "real".into();
         for (history, expected) in [
+            (interrupted, RunVerdict::Invalid),
+            (panicked, RunVerdict::Violation),
+            (without_conclusion, RunVerdict::Invalid),
             (good, RunVerdict::Pass),
             (no_fault, RunVerdict::Vacuous),
             (bad, RunVerdict::Violation),

@@ -130,6 +130,12 @@ impl History {
             .get_or_init(|| self.changes.iter().map(parse).collect())
     }
 
+    /// Returns whether a run with real processes has ended without recording the results of its
+    /// probes, its command and its recovery.
+    pub(crate) fn lacks_conclusion(&self) -> bool {
+        self.header.mode == "real" && self.ended_at.is_some() && self.conclusion.is_none()
+    }
+
     /// Returns the latest time in the history.
     pub fn end_time(&self) -> Nanos {
         let ops = self.ops.iter().map(|op| op.ret);

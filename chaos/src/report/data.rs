@@ -274,7 +274,11 @@ fn incomplete_reasons(history: &History, checks: &[CheckRow]) -> Vec<String> {
     let reasons = [
         (
             history.ended_at.is_none(),
-            "the harness was killed before the run ended",
+            "the run did not finish, so its history cannot be checked",
+        ),
+        (
+            history.lacks_conclusion(),
+            "the history has no verdict: the run had no --out, or stopped during its clean-up",
         ),
         (history.lacks_faults(), "no fault took effect"),
         (
