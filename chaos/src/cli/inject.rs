@@ -13,7 +13,7 @@ use kontiki_experiment::validate::{self, Scope};
 use kontiki_proto::env::terminated;
 use serde_json::{Map, Value, json};
 
-use crate::plan::{HumanDuration, explain_integer};
+use crate::plan::HumanDuration;
 use crate::real::args::parse_duration;
 use crate::verdict::{CommandResult, Verdict};
 
@@ -152,7 +152,8 @@ impl InjectArgs {
             Scope::Namespace(namespace.to_owned())
         };
         if let Err(error) = validate::parse(spec.clone(), &scope) {
-            let reason = explain_integer(&error.field, &error.reason)
+            let reason = error
+                .reason
                 .replace("use a ClusterExperiment", "add --cluster-scoped");
             bail!(
                 "{}: {reason}",

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use kontiki_experiment::fault;
 use kontiki_experiment::probe::Probe;
 use kontiki_experiment::spec::{self, Spec};
-use kontiki_experiment::validate::{self, FieldError, Scope};
+use kontiki_experiment::validate::{self, FieldError, Scope, explain_integer};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::fault::Fault;
-use super::{Plan, PlanError, explain_integer};
+use super::{Plan, PlanError};
 
 const OWN_KEYS: [&str; 3] = ["images", "manifests", "probes"];
 

@@ -35,26 +35,3 @@ impl PlanError {
         }
     }
 }
-
-/// Replaces the Rust integer type in a deserialization error by what `field` accepts.
-pub(crate) fn explain_integer(field: &str, reason: &str) -> String {
-    let Some((found, expected)) = reason.rsplit_once(", expected ") else {
-        return reason.to_owned();
-    };
-    let expected = match expected {
-        "u8" if field.ends_with(".success") || field.ends_with(".percent") => {
-            let number = found.split('`').nth(1).and_then(|n| n.parse::<f64>().ok());
-            let fraction = number.filter(|n| (0.01..=1.0).contains(n));
-            let example = fraction.map_or(50.0, |n| n * 100.0);
-            return format!("{found}, expected a percentage as an integer, such as {example:.0}");
-        }
-        "u8" => "an integer from 0 to 255",
-        "u16" => "an integer from 0 to 65535",
-        "u32" => "an integer from 0 to 4294967295",
-        "u64" | "usize" => "a non-negative integer",
-        "i32" => "a 32-bit integer",
-        "i64" => "an integer",
-        other => other,
-    };
-    format!("{found}, expected {expected}")
-}

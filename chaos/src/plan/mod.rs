@@ -44,13 +44,13 @@ use std::path::Path;
 
 pub use kontiki_experiment::duration::{DurationRange, HumanDuration, InvalidDuration};
 pub use kontiki_experiment::rng::PlanRng;
+use kontiki_experiment::validate::explain_integer;
 pub use schedule::Injection;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use self::application::Application;
 pub use self::error::PlanError;
-pub(crate) use self::error::explain_integer;
 use self::fault::Fault;
 use crate::catalogue::MACHINE_FAULTS;
 

@@ -82,10 +82,34 @@ fn require(condition: bool, field: &str, reason: impl std::fmt::Display) -> Resu
 }
 
 fn deserialize<T: DeserializeOwned>(value: Value) -> Result<T> {
-    serde_path_to_error::deserialize(value).map_err(|error| FieldError {
-        field: error.path().to_string().trim_start_matches('.').to_owned(),
-        reason: error.inner().to_string(),
+    serde_path_to_error::deserialize(value).map_err(|error| {
+        let field = error.path().to_string().trim_start_matches('.').to_owned();
+        let reason = explain_integer(&field, &error.inner().to_string());
+        FieldError { field, reason }
     })
+}
+
+/// Replaces the Rust integer type in a deserialization error by what `field` accepts.
+pub fn explain_integer(field: &str, reason: &str) -> String {
+    let Some((found, expected)) = reason.rsplit_once(", expected ") else {
+        return reason.to_owned();
+    };
+    let expected = match expected {
+        "u8" if field.ends_with(".success") || field.ends_with(".percent") => {
+            let number = found.split('`').nth(1).and_then(|n| n.parse::<f64>().ok());
+            let fraction = number.filter(|n| (0.01..=1.0).contains(n));
+            let example = fraction.map_or(50.0, |n| n * 100.0);
+            return format!("{found}, expected a percentage as an integer, such as {example:.0}");
+        }
+        "u8" => "an integer from 0 to 255",
+        "u16" => "an integer from 0 to 65535",
+        "u32" => "an integer from 0 to 4294967295",
+        "u64" | "usize" => "a non-negative integer",
+        "i32" => "a 32-bit integer",
+        "i64" => "an integer",
+        other => other,
+    };
+    format!("{found}, expected {expected}")
 }
 
 /// Replaces a bare fault name in a schedule entry by the fault with its default parameters.
@@ -589,6 +613,10 @@ mod tests {
             (
                 with_probe(json!({"name": "p", "check": {"command": ["true"]}})),
                 "use exec",
+            ),
+            (
+                with_probe(json!({"name": "p", "during": {"success": 0.99}})),
+                "expected a percentage as an integer, such as 99",
             ),
         ] {
             let error = error_in(&Scope::Cluster, spec);
