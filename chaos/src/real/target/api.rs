@@ -42,15 +42,22 @@ fn with_timeouts(endpoint: Endpoint) -> Endpoint {
         .keep_alive_while_idle(true)
 }
 
+/// `kontiki login` and `kontiki up` point their context at a proxy on loopback, and add an entry
+/// for each server behind it.
+fn starts_with_proxy(urls: &[String]) -> bool {
+    matches!(urls, [first, _, ..] if first.starts_with("https://127.0.0.1:"))
+}
+
 impl ExternalCluster {
     /// Uses all servers of the current context's cluster.
     pub(crate) async fn from_kubeconfig(path: &Path, env: Arc<dyn Env>) -> Result<Self> {
         let context = kubeconfig::load(&[path.into()])?.context(None)?;
+        let proxies = usize::from(starts_with_proxy(&context.servers));
         let connector = Arc::new(Connector::new(context)?);
         let channels = connector.channels(with_timeouts).await?;
         let client_of = |channels| Client::new(&ApiConfig::with_channels(channels), env.clone());
         let mut servers = Vec::new();
-        for channel in &channels {
+        for channel in &channels[proxies..] {
             servers.push(client_of(vec![channel.clone()])?.without_retries());
         }
         let client = client_of(channels)?;
@@ -205,4 +212,17 @@ pub(super) fn config_map_value(raw: &[u8]) -> String {
         .as_str()
         .unwrap_or_default()
         .to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn local_proxy_is_not_counted_as_a_server() {
+        let urls = ["https://127.0.0.1:20000", "https://a", "https://b"].map(String::from);
+        assert!(starts_with_proxy(&urls[..2]));
+        assert!(!starts_with_proxy(&urls[..1]));
+        assert!(!starts_with_proxy(&urls[1..]));
+    }
 }
