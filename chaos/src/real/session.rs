@@ -220,8 +220,15 @@ async fn run_plan(
     });
     let soak = plan.workload.soak.then(|| Soak::start(plan, &cluster, run));
     let mut soak = soak.transpose()?;
-    let users = Box::pin(Users::start(plan, &cluster, run)).await?;
+    let mut users = Box::pin(Users::prepare(plan, &cluster, run)).await?;
+    if let Some(application) = &application
+        && let Err(error) = Box::pin(application.await_steady_state()).await
+    {
+        save_diagnostics(&cluster, out_dir).await;
+        return Err(error);
+    }
     run.start_clock();
+    users.start();
     let node_observers = NodeObservers::start(&plan.workload, &cluster, run)?;
     let tenants = Tenants::start(&plan.workload, &cluster, run)?;
     let begin = run.now();

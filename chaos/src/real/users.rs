@@ -40,19 +40,17 @@ pub(crate) struct Users {
 }
 
 impl Users {
-    /// Registers the run's dependencies, waits for the steady pods, and starts the clients.
+    /// Registers the run's dependencies, and waits for the steady pods.
     ///
     /// # Errors
     /// Fails if the new cluster does not accept the objects or does not run the pods.
-    pub(crate) async fn start(
+    pub(crate) async fn prepare(
         plan: &Plan,
         cluster: &LocalCluster,
         run: &Arc<RunContext>,
     ) -> Result<Self> {
         let api = ClusterClient::new(cluster.rest_clients()?);
         cluster.dependencies.register(&api).await?;
-        let stopped = watch::Sender::new(false);
-        let mut tasks = JoinSet::new();
         let mut rollouts = None;
         if plan.workload.rollouts {
             create_namespace(&api, STEADY_NAMESPACE).await?;
@@ -69,23 +67,17 @@ impl Users {
             if plan.has_real_containers() {
                 client.slow_down();
             }
-            let client = Arc::new(client);
-            tasks.spawn(client.clone().run_until(stopped.subscribe()));
-            rollouts = Some(client);
+            rollouts = Some(Arc::new(client));
         }
         let mut statuses = Vec::new();
         let servers = cluster.rest_clients()?.into_iter().enumerate();
         for (member, server) in servers.filter(|_| plan.workload.status) {
-            let client = Arc::new(StatusClient::new(run.clone(), member, server));
-            statuses.push(client.clone());
-            let mut stopped = stopped.subscribe();
-            tasks.spawn(async move {
-                tokio::select! {
-                    () = client.poll() => Ok(()),
-                    _ = stopped.wait_for(|stopped| *stopped) => Ok(()),
-                }
-            });
+            statuses.push(Arc::new(StatusClient::new(run.clone(), member, server)));
         }
+        debug_assert!(
+            run.started_at.get().is_none(),
+            "the run's clock must not include the set-up"
+        );
         Ok(Self {
             run: run.clone(),
             rollouts,
@@ -95,9 +87,27 @@ impl Users {
             } else {
                 RECOVERY_TIMEOUT
             },
-            stopped,
-            tasks: tasks.into(),
+            stopped: watch::Sender::new(false),
+            tasks: tokio::sync::Mutex::new(JoinSet::new()),
         })
+    }
+
+    /// Starts the clients, which need the run's clock.
+    pub(crate) fn start(&mut self) {
+        let tasks = self.tasks.get_mut();
+        if let Some(client) = &self.rollouts {
+            tasks.spawn(Arc::clone(client).run_until(self.stopped.subscribe()));
+        }
+        for client in &self.statuses {
+            let client = Arc::clone(client);
+            let mut stopped = self.stopped.subscribe();
+            tasks.spawn(async move {
+                tokio::select! {
+                    () = client.poll() => Ok(()),
+                    _ = stopped.wait_for(|stopped| *stopped) => Ok(()),
+                }
+            });
+        }
     }
 
     /// Waits until every status is clean and new Deployments start. Returns `false` on timeout.

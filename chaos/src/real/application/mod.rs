@@ -60,11 +60,12 @@ pub(super) fn preflight(plan: &Plan, config: &HarnessConfig) -> Result<()> {
 pub(super) struct Application {
     runner: Runner,
     recorder: Arc<ExperimentRecorder>,
+    steady_state_timeout: Duration,
     _lanes: JoinSet<()>,
 }
 
 impl Application {
-    /// Applies the manifests, and returns when their workloads are ready and all probes succeed.
+    /// Applies the manifests, and returns when their workloads are ready.
     pub(super) async fn deploy(
         plan: &Plan,
         cluster: &LocalCluster,
@@ -105,18 +106,24 @@ impl Application {
             max_pods: usize::MAX,
             host: Arc::clone(&recorder) as _,
         };
-        let runner = Runner::new(config, state);
-        progress::print_line("waiting for the probes to succeed");
-        runner
-            .await_steady_state(recovery.max(MIN_STEADY_STATE_TIMEOUT))
-            .await;
-        let state = runner.state();
-        ensure!(state.phase == Phase::Running, "{}", state.message);
         Ok(Self {
-            runner,
+            runner: Runner::new(config, state),
             recorder,
+            steady_state_timeout: recovery.max(MIN_STEADY_STATE_TIMEOUT),
             _lanes: lanes,
         })
+    }
+
+    /// Waits until all probes succeed. That starts the run's clock, so it must be the last part of
+    /// the set-up.
+    pub(super) async fn await_steady_state(&self) -> Result<()> {
+        progress::print_line("waiting for the probes to succeed");
+        self.runner
+            .await_steady_state(self.steady_state_timeout)
+            .await;
+        let state = self.runner.state();
+        ensure!(state.phase == Phase::Running, "{}", state.message);
+        Ok(())
     }
 
     /// Injects the faults and checks the probes, until the schedule and `machine_faults` have
