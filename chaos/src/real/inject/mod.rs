@@ -119,6 +119,20 @@ impl<E: std::fmt::Display> From<E> for InjectError {
 /// The result of a fault: on success, a description of the evidence that it took effect.
 pub(crate) type Proof = Result<String, InjectError>;
 
+pub(super) fn outcome_of(proof: &Proof) -> FaultOutcome {
+    match proof {
+        Ok(proof) => FaultOutcome::Installed {
+            proof: proof.clone(),
+        },
+        Err(InjectError::Skipped(reason)) => FaultOutcome::Skipped {
+            reason: reason.clone(),
+        },
+        Err(InjectError::Unproven(reason)) => FaultOutcome::Indeterminate {
+            reason: reason.clone(),
+        },
+    }
+}
+
 /// The servers and nodes that a fault targets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FaultTargets {
@@ -406,17 +420,7 @@ impl Injector {
         targets: &FaultTargets,
         proof: &Proof,
     ) {
-        let outcome = match proof {
-            Ok(proof) => FaultOutcome::Installed {
-                proof: proof.clone(),
-            },
-            Err(InjectError::Skipped(reason)) => FaultOutcome::Skipped {
-                reason: reason.clone(),
-            },
-            Err(InjectError::Unproven(reason)) => FaultOutcome::Indeterminate {
-                reason: reason.clone(),
-            },
-        };
+        let outcome = outcome_of(proof);
         let nodes: Vec<String> = targets
             .nodes
             .iter()

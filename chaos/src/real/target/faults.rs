@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::Context as _;
+use clap::ValueEnum as _;
 use kontiki_client::kubeconfig;
 use kontiki_control::plural::counted;
 use nix::sys::signal::{Signal, kill};
@@ -18,6 +19,7 @@ use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
 use crate::plan::{Plan, PlanRng};
 use crate::real::args::Allow;
+use crate::real::inject::{InjectError, Proof, outcome_of};
 use crate::real::progress;
 use crate::real::system::watchdog::Watchdog;
 
@@ -74,6 +76,24 @@ fn agent_name(process: &Path, ca: &[u8]) -> Option<String> {
     (std::fs::read(file).ok()?.trim_ascii() == ca.trim_ascii()).then(|| name.to_owned())
 }
 
+fn skipped(reason: &str) -> InjectError {
+    InjectError::Skipped(reason.to_owned())
+}
+
+/// Describes each allowed fault that the run has not tested.
+pub(super) fn untested(allowed: &[Allow], faults: &[FaultRecord]) -> Vec<String> {
+    let took_effect = |name: &str| {
+        let mut own = faults.iter().filter(|fault| fault.detail == name);
+        own.any(|fault| matches!(fault.outcome, FaultOutcome::Installed { .. }))
+    };
+    let values = allowed.iter().filter_map(Allow::to_possible_value);
+    values
+        .map(|value| value.get_name().to_owned())
+        .filter(|name| !took_effect(name))
+        .map(|name| format!("{name} never took effect: raise --duration, or do not allow it"))
+        .collect()
+}
+
 fn show_status(remaining: Duration, faults: u32) {
     let faults = counted(faults, "fault");
     progress::set_status(format!("{} s left, {faults}", remaining.as_secs()));
@@ -109,12 +129,7 @@ impl ExternalInjector<'_> {
             Allow::NodeDrain => ("drain", self.drain(id, rng).await),
             Allow::AgentPause => ("stop-agents", self.stop_agent(id, rng).await),
         };
-        let outcome = match outcome {
-            Ok(proof) => FaultOutcome::Installed { proof },
-            Err(e) => FaultOutcome::Skipped {
-                reason: format!("{e:#}"),
-            },
-        };
+        let outcome = outcome_of(&outcome);
         let name = crate::catalogue::canonical_name(kind);
         progress::print_line(&format!("{:>7.1} s  {name:<16} {outcome}", at as f64 / 1e9));
         self.run.recorder.record(Record::Fault(FaultRecord {
@@ -132,12 +147,15 @@ impl ExternalInjector<'_> {
         }));
     }
 
-    async fn delete_pods(&self) -> Result<String> {
+    async fn delete_pods(&self) -> Proof {
         let pods = &self.pods;
         let before = pods.ready_pods().await?;
+        if before.is_empty() {
+            return Err(skipped("none of the harness's pods is Ready"));
+        }
         let deleted = pods.delete_pods(2).await;
         if deleted == 0 {
-            bail!("none of the harness's pods could be deleted");
+            return Err("none of the harness's pods could be deleted".into());
         }
         let deadline = self.run.now() + 30_000_000_000;
         while self.run.now() < deadline {
@@ -150,16 +168,18 @@ impl ExternalInjector<'_> {
             }
             self.run.env.sleep(Duration::from_millis(100)).await;
         }
-        bail!("the deleted pods are still Ready after 30 s")
+        Err("the deleted pods are still Ready after 30 s".into())
     }
 
-    async fn drain(&self, id: u32, rng: &mut PlanRng) -> Result<String> {
+    async fn drain(&self, id: u32, rng: &mut PlanRng) -> Proof {
         let node = rng
             .pick(&self.nodes)
-            .context("the cluster has no nodes")?
+            .ok_or_else(|| skipped("the cluster has no nodes"))?
             .clone();
         if self.cluster.node_state(&node).await?.0 {
-            bail!("node {node} is already cordoned by another client");
+            return Err(skipped(&format!(
+                "node {node} is already cordoned by another client"
+            )));
         }
         let argv = [
             "chaos",
@@ -200,11 +220,11 @@ impl ExternalInjector<'_> {
                 counted(own_pods.len(), "pod")
             ))
         } else {
-            bail!("node {node} was not cordoned")
+            Err(format!("node {node} was not cordoned").into())
         }
     }
 
-    async fn stop_agent(&self, id: u32, rng: &mut PlanRng) -> Result<String> {
+    async fn stop_agent(&self, id: u32, rng: &mut PlanRng) -> Proof {
         let ca = kubeconfig::load(&[self.kubeconfig.into()])?
             .context(None)?
             .cluster
@@ -215,7 +235,9 @@ impl ExternalInjector<'_> {
             .collect();
         let (node, pid) = rng
             .pick(&candidates)
-            .context("no agent on this machine has the cluster's --ca= and a unique --name=")?
+            .ok_or_else(|| {
+                skipped("no agent on this machine has the cluster's --ca= and a unique --name=")
+            })?
             .clone();
         let lease = self.watchdog.arm(
             &format!("agent-{id}"),
@@ -252,7 +274,7 @@ impl ExternalInjector<'_> {
                 "the agent of {node} (pid {pid}) was in state T; {detection}"
             ))
         } else {
-            bail!("pid {pid} was not stopped")
+            Err(format!("pid {pid} was not stopped").into())
         }
     }
 }
@@ -280,5 +302,28 @@ mod tests {
             fs::write(process.join("cmdline"), cmdline).unwrap();
         }
         assert_eq!(local_agents(procfs.path(), b"ours"), [("a".to_owned(), 1)]);
+    }
+
+    #[test]
+    fn allowed_fault_that_was_skipped_or_had_no_turn_is_reported() {
+        let record = |kind: &'static str, proof: Proof| FaultRecord {
+            detail: crate::catalogue::canonical_name(kind).into(),
+            outcome: outcome_of(&proof),
+            ..FaultRecord::default()
+        };
+        let allowed = [Allow::PodDelete, Allow::NodeDrain, Allow::AgentPause];
+        let mut faults =
+            ["delete-pods", "drain", "stop-agents"].map(|kind| record(kind, Ok(String::new())));
+        assert!(untested(&allowed, &faults).is_empty());
+        faults[1] = record("drain", Err(skipped("the cluster has no nodes")));
+        let missing = untested(&allowed, &faults[..2]);
+        assert_eq!(missing.len(), 2, "{missing:?}");
+        assert!(missing[0].starts_with("node-drain never took effect"));
+    }
+
+    #[test]
+    fn failed_request_is_not_a_skipped_fault() {
+        let outcome = outcome_of(&Err(anyhow::anyhow!("timed out").into()));
+        assert!(matches!(outcome, FaultOutcome::Indeterminate { .. }));
     }
 }

@@ -240,6 +240,8 @@ async fn run_workload(
     let outcomes = load::run_checks(&history);
     let mut findings = Findings::default();
     findings.add_check_outcomes(&plan, outcomes.clone());
+    let untested = faults::untested(&args.allow, &history.faults);
+    findings.vacuous.extend(untested);
     findings.evaluate_run(&plan, &history, &impacts, 0, &converged);
     if let Some(out) = &args.out {
         super::write_report(out, &mut history, &outcomes, &findings)?;
