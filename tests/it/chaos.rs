@@ -313,6 +313,15 @@ fn report_page_tells_outages_from_faults_and_claims_no_unexercised_check() {
     assert!(!page.contains("All checks passed"));
 }
 
+#[test]
+fn replay_of_a_file_refuses_the_flags_of_a_seed() {
+    for flag in ["--plan=crash", "--time=5s", "--nodes=1"] {
+        let mut command = Command::new(kontiki_binary());
+        command.args(["chaos", "replay", "seed.json", flag]);
+        assert_prints(&run(&mut command, TIMEOUT), &["apply only to a seed"]);
+    }
+}
+
 /// Runs `kontiki chaos real --target` on the cluster of another test.
 pub(crate) fn assert_target_run_injects_and_cleans_up(cluster: &Cluster) {
     let kubeconfig = cluster.file("kubeconfig");

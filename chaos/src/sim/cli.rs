@@ -689,6 +689,10 @@ pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<CommandResult>
                 )
             }
         },
+        Err(_) if args.plan.is_some() || args.time.is_some() || args.nodes > 0 => bail!(
+            "--plan, --time and --nodes apply only to a seed: leave them out to replay the file {}",
+            args.what
+        ),
         Err(_) => (
             read_schedule(Path::new(&args.what))?,
             format!("kontiki chaos replay {}", shell_quote(&args.what)),
