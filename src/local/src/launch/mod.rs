@@ -5,6 +5,7 @@
 //!
 //! - [`cluster`]: the addresses, certificates and command lines of servers and agents.
 //! - [`store`]: a cluster of `kontiki store` or etcd members.
+//! - [`test_server`]: a store and a standalone API server, for the tests of an operator.
 //!
 //! How to run it:
 //!
@@ -16,4 +17,5 @@ pub mod child;
 pub mod cluster;
 pub mod store;
 pub mod supervisor;
+pub mod test_server;
 pub mod wait;

@@ -31,5 +31,5 @@ mod plan;
 mod publish;
 pub mod readiness;
 mod sandbox;
-mod signals;
+pub mod signals;
 pub mod up;

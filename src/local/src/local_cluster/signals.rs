@@ -1,15 +1,16 @@
-//! The signals that stop the cluster of `kontiki up`.
+//! The signals that stop the cluster of `kontiki up`, or `kontiki envtest`.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::down;
 
 /// The events that stop the cluster: Ctrl-C, SIGTERM from `down`, SIGHUP from a closed terminal,
 /// and the exit of the `--while-process` process.
-pub(super) struct Signals {
+pub struct Signals {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
     /// `None` under `nohup`.
@@ -18,7 +19,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    pub(super) fn new(watched_pid: Option<i32>) -> Result<Self> {
+    pub fn new(watched_pid: Option<i32>) -> Result<Self> {
         let is_ignored =
             ignores_hangup(&std::fs::read_to_string("/proc/self/status").unwrap_or_default());
         let hangup = (!is_ignored)
@@ -32,7 +33,12 @@ impl Signals {
         })
     }
 
-    pub(super) async fn wait(&mut self) {
+    pub async fn wait(&mut self) {
+        self.recv().await;
+    }
+
+    /// Returns the next signal. The exit of the watched process counts as SIGHUP.
+    pub async fn recv(&mut self) -> Signal {
         let Self {
             interrupt,
             terminate,
@@ -40,10 +46,10 @@ impl Signals {
             watched_pid,
         } = self;
         tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            Some(()) = async { hangup.as_mut()?.recv().await } => {}
-            () = wait_for_process_exit(*watched_pid) => {}
+            _ = interrupt.recv() => Signal::SIGINT,
+            _ = terminate.recv() => Signal::SIGTERM,
+            Some(()) = async { hangup.as_mut()?.recv().await } => Signal::SIGHUP,
+            () = wait_for_process_exit(*watched_pid) => Signal::SIGHUP,
         }
     }
 }
