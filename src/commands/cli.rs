@@ -28,6 +28,7 @@ use kontiki_tools::proto_export::ProtoCommand;
 use kontiki_tools::why::WhyArgs;
 
 use super::ca::CaCommand;
+use super::envtest::args::EnvtestArgs;
 use super::help::{CHAOS_GROUPS, Grouped as _, ROOT_GROUPS};
 use super::machine::MachineCommand;
 use super::manifest::Manifest;
@@ -157,14 +158,15 @@ pub(crate) enum Command {
     /// Inject faults into a cluster and check that its guarantees hold
     #[command(grouped = CHAOS_GROUPS)]
     Chaos(ChaosArgs),
-    /// Prepare a directory with which envtest suites run on Kontiki
+    /// Run an operator's test suite on Kontiki, optionally with controllers and API faults
     ///
-    /// Links etcd and kube-apiserver to this binary, and prints the directory's absolute path:
+    /// `kontiki envtest -- make test` runs an envtest suite with this binary as its etcd and
+    /// kube-apiserver, and exits with the suite's exit code. With faults, a suite that no fault has
+    /// hit does not pass.
+    ///
+    /// With only DIR, it creates the links and prints the directory's absolute path:
     /// `KUBEBUILDER_ASSETS=$(kontiki envtest bin/kontiki) go test ./...`
-    Envtest {
-        /// Directory for the links
-        dir: PathBuf,
-    },
+    Envtest(EnvtestArgs),
     /// Run only the API server, in place of kube-apiserver in a test suite
     #[command(hide = true)]
     KubeApiserver(Box<KubeApiserverArgs>),

@@ -5,6 +5,7 @@
 
 use anyhow::Result;
 use kontiki_cluster::install;
+use kontiki_local::launch::test_server::exit_with_launcher;
 use kontiki_local::local_cluster::{down, import, up};
 use kontiki_proto::env::{SystemEnv, terminated};
 use kontiki_server::{agent, server, standalone};
@@ -21,6 +22,7 @@ use super::{
 /// check that it performs failed.
 pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result<u8> {
     version::BUILD.set_current();
+    exit_with_launcher()?;
     if matches!(
         command,
         Command::Server(Install(..)) | Command::Agent(Install(..)) | Command::Bench(_)
@@ -65,7 +67,7 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Why(args) => why::run(&args).await?,
         Command::Member(args) => member::run(&args).await?,
         Command::Chaos(args) => return Ok(chaos::run(&args).await),
-        Command::Envtest { dir } => envtest::run(&dir)?,
+        Command::Envtest(args) => return Box::pin(envtest::run(&args)).await,
         Command::KubeApiserver(args) => standalone::run(*args).await?,
         Command::Bench(args) => kontiki_bench::command::run(args).await?,
         Command::Demo(args) => kontiki_bench::demo::run(&args).await?,

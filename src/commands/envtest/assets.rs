@@ -1,4 +1,4 @@
-//! `kontiki envtest`: prepares a directory for `KUBEBUILDER_ASSETS`.
+//! Prepares a directory for `KUBEBUILDER_ASSETS`.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 /// The programs that this binary acts as when it is invoked under their names.
 const REPLACED: [&str; 2] = ["etcd", "kube-apiserver"];
 
-pub(crate) fn run(dir: &Path) -> Result<()> {
+/// Creates the links, and returns the directory's absolute path.
+pub(super) fn prepare(dir: &Path) -> Result<PathBuf> {
     // `go test` runs each package in its own directory.
     let dir = std::path::absolute(dir)?;
     let binary = std::env::current_exe().context("cannot find this binary")?;
@@ -29,8 +30,7 @@ pub(crate) fn run(dir: &Path) -> Result<()> {
             None => eprintln!("warning: kubectl is not in PATH, so a suite that runs it will fail"),
         }
     }
-    println!("{}", dir.display());
-    Ok(())
+    Ok(dir)
 }
 
 fn find_kubectl() -> Option<PathBuf> {
