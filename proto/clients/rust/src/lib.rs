@@ -35,6 +35,8 @@ mod session;
 mod watch;
 mod work_queue;
 
+pub mod envtest;
+
 // Kontiki's own commands read kubeconfigs with these modules. They are not part of the stable API.
 #[doc(hidden)]
 pub mod credentials;
