@@ -5,14 +5,12 @@
             print(pod.metadata.name)
 """
 
-from .api import Api, ObjectList
-from .client import Client, Leader
-from .controller import Controller, WorkQueue
-from .documents import parse_manifests
-from .errors import ApiError, ConfigError, LeaseLost
-from .informer import Informer, InformerClosed, Key
-from .kubeconfig import Config
-from .watch import Event, EventType, Watch
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ._exports import *
 
 __all__ = [
     "Api",
@@ -33,3 +31,16 @@ __all__ = [
     "WorkQueue",
     "parse_manifests",
 ]
+
+
+def __getattr__(name):
+    # Every pytest run imports this package for its plugin, so gRPC is loaded only on first use.
+    if name in __all__:
+        return getattr(import_module("._exports", __name__), name)
+    if name.isidentifier() and find_spec(f".{name}", __name__):
+        return import_module(f".{name}", __name__)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__():
+    return sorted({*globals(), *__all__})
