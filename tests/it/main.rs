@@ -16,6 +16,7 @@ mod devices;
 mod doctor;
 mod drivers;
 mod envtest;
+mod envtest_command;
 mod etcdctl;
 mod experiment_authors;
 mod experiments;

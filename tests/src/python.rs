@@ -13,13 +13,14 @@ use crate::run::{COMMAND_TIMEOUT, download, run};
 /// hit it twice, so nextest must allow more than that.
 pub const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The packages that a gRPC client needs.
+/// The packages that a gRPC client needs, and pytest for the tests of the plugin.
 const PACKAGES: &[&str] = &[
     "grpcio==1.76.0",
     "grpcio-reflection==1.76.0",
     "grpcio-tools==1.76.0",
     "googleapis-common-protos==1.72.0",
     "PyYAML==6.0.3",
+    "pytest==8.4.2",
 ];
 
 /// Returns the directory that caches slow-to-build dependencies between test runs.
@@ -59,8 +60,10 @@ pub fn interpreter() -> Option<PathBuf> {
     let python = venv.join("bin/python");
     if python.is_file()
         && run(
-            Command::new(&python)
-                .args(["-c", "import grpc_reflection, grpc_tools, google.rpc, yaml"]),
+            Command::new(&python).args([
+                "-c",
+                "import grpc_reflection, grpc_tools, google.rpc, pytest, yaml",
+            ]),
             COMMAND_TIMEOUT,
         )
         .success
