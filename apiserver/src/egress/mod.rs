@@ -5,6 +5,7 @@
 //! - `node_agent`, `pod`, `service`: connect to a node's agent, a port of a pod and a ready
 //!   endpoint of a Service.
 //! - `webhook_client`, `pool`: call webhooks and aggregated API servers over pooled connections.
+//! - `webhook_request`: the URL of a webhook call, and its redirects.
 //! - `webhook_health`: which webhooks this server cannot reach or call.
 //! - `resolver`: DNS lookups.
 //! - `remote`: calls the servers that the administrator configures, such as identity providers.
@@ -26,6 +27,7 @@ mod stream;
 pub(crate) mod tls;
 mod webhook_client;
 pub(crate) mod webhook_health;
+mod webhook_request;
 
 pub(crate) use http_connection::HttpConnection;
 pub(crate) use insecure_tls::connect_insecure_tls;

@@ -1,7 +1,6 @@
 //! The HTTPS client for admission webhooks, conversion webhooks and aggregated API servers.
 //!
-//! It always uses TLS, connects only to the configured endpoint, does not follow redirects, and
-//! reuses connections.
+//! It always uses TLS, and reuses connections. Only webhook calls follow redirects.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,24 +21,10 @@ use tokio::net::TcpStream;
 use super::error::{ConnectionError, WebhookCallError, root_cause};
 use super::pool::{ExternalServer, TlsMode};
 use super::state::Egress;
+use super::webhook_request::WebhookRequest;
 
 /// How much of an error response's body is quoted in the error message.
 const MAX_ERROR_BODY_BYTES: usize = 512;
-
-/// Resolves empty, `.` and `..` segments, as client-go does. envtest's URLs have two slashes after
-/// the port. A trailing slash stays, because a redirect that adds it would not be followed.
-fn clean_path(path: &str) -> String {
-    let mut segments = Vec::new();
-    for segment in path.split('/') {
-        match segment {
-            "" | "." => {}
-            ".." => segments.truncate(segments.len().saturating_sub(1)),
-            _ => segments.push(segment),
-        }
-    }
-    segments.extend(path.ends_with('/').then_some(""));
-    format!("/{}", segments.join("/"))
-}
 
 impl Egress {
     /// Posts JSON to a webhook and returns its JSON response. Errors use kube-apiserver's wording.
@@ -49,23 +34,33 @@ impl Egress {
         timeout_seconds: u64,
         review: &Value,
     ) -> Result<Value, WebhookCallError> {
+        let mut request = WebhookRequest::new(endpoint, timeout_seconds, review.to_string().into());
         tokio::select! {
-            response = self.post_to_webhook(endpoint, timeout_seconds, review) => response,
-            () = self.env.sleep(Duration::from_secs(timeout_seconds)) => Err(webhook_post_error(
-                endpoint,
-                timeout_seconds,
-                ConnectionError::DeadlineExceeded,
-            )),
+            response = Box::pin(self.follow_redirects(&mut request)) => parse_response(&response?),
+            () = self.env.sleep(Duration::from_secs(timeout_seconds)) => {
+                Err(request.error(ConnectionError::DeadlineExceeded))
+            }
         }
     }
 
-    async fn post_to_webhook(
+    async fn follow_redirects(
         &self,
-        endpoint: &ClientConfig,
-        timeout_seconds: u64,
-        review: &Value,
-    ) -> Result<Value, WebhookCallError> {
-        let post_error = |cause| webhook_post_error(endpoint, timeout_seconds, cause);
+        request: &mut WebhookRequest,
+    ) -> Result<Response<Bytes>, WebhookCallError> {
+        loop {
+            let response = self.send_to_webhook(request).await?;
+            if !request.follow(&response)? {
+                return Ok(response);
+            }
+        }
+    }
+
+    async fn send_to_webhook(
+        &self,
+        request: &WebhookRequest,
+    ) -> Result<Response<Bytes>, WebhookCallError> {
+        let endpoint = &request.endpoint;
+        let post_error = |cause| request.error(cause);
         let server = self
             .external_clients
             .get_or_create(endpoint, TlsMode::Webhook, None)
@@ -76,22 +71,11 @@ impl Egress {
             .acquire()
             .await
             .map_err(|e| post_error(ConnectionError::other(e)))?;
-        let body = Bytes::from(review.to_string());
-        let path = clean_path(&endpoint.path);
-        let request = || {
-            Request::post(format!("{path}?timeout={timeout_seconds}s"))
-                .header(header::HOST, &endpoint.host_port)
-                .header(header::CONTENT_TYPE, "application/json")
-                .header(header::ACCEPT, "application/json")
-                .header(header::USER_AGENT, "kontiki-apiserver")
-                .body(Body::from(body.clone()))
-                .map_err(|e| post_error(ConnectionError::other(e)))
-        };
         let reused = match server.take_idle(self.env.now_mono()).await {
             // The peer may have just closed the pooled connection. In that case, retry on a new
             // one.
             Some(mut sender) => sender
-                .send_request(request()?)
+                .send_request(request.to_http()?)
                 .await
                 .ok()
                 .map(|response| (sender, response)),
@@ -102,15 +86,22 @@ impl Egress {
             None => {
                 let mut sender = self.connect_external(&server).await.map_err(post_error)?;
                 let response = sender
-                    .send_request(request()?)
+                    .send_request(request.to_http()?)
                     .await
                     .map_err(|e| post_error(ConnectionError::Other(root_cause(&e))))?;
                 (sender, response)
             }
         };
-        let value = read_json_response(response).await?;
-        server.put_idle(self.env.now_mono(), sender);
-        Ok(value)
+        let (parts, body) = response.into_parts();
+        let body = Limited::new(body, limits::MAX_EXTERNAL_RESPONSE_BYTES)
+            .collect()
+            .await;
+        let body = body.map_err(|e| WebhookCallError::Unreadable(root_cause(&*e)))?;
+        // After an error, a new connection may reach another endpoint of the Service.
+        if parts.status.is_success() || parts.status.is_redirection() {
+            server.put_idle(self.env.now_mono(), sender);
+        }
+        Ok(Response::from_parts(parts, body.to_bytes()))
     }
 
     /// Opens a new TLS connection to a webhook, and closes it without a request. The lookup and
@@ -263,27 +254,10 @@ fn lookup_error(endpoint: &ClientConfig, reason: impl ToString) -> ConnectionErr
     }
 }
 
-fn webhook_post_error(
-    endpoint: &ClientConfig,
-    timeout_seconds: u64,
-    cause: ConnectionError,
-) -> WebhookCallError {
-    WebhookCallError::Post {
-        url: endpoint.url(timeout_seconds),
-        cause,
-    }
-}
-
-async fn read_json_response(response: Response<Incoming>) -> Result<Value, WebhookCallError> {
-    let status = response.status();
-    let body = Limited::new(response.into_body(), limits::MAX_EXTERNAL_RESPONSE_BYTES)
-        .collect()
-        .await;
-    let bytes = body
-        .map_err(|e| WebhookCallError::Unreadable(root_cause(&*e)))?
-        .to_bytes();
-    match status {
-        StatusCode::OK => serde_json::from_slice(&bytes).map_err(WebhookCallError::InvalidJson),
+fn parse_response(response: &Response<Bytes>) -> Result<Value, WebhookCallError> {
+    let bytes = response.body();
+    match response.status() {
+        StatusCode::OK => serde_json::from_slice(bytes).map_err(WebhookCallError::InvalidJson),
         StatusCode::NOT_FOUND => Err(WebhookCallError::NotFound),
         status if status.is_server_error() => {
             let text = String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_ERROR_BODY_BYTES)])
@@ -292,22 +266,5 @@ async fn read_json_response(response: Response<Incoming>) -> Result<Value, Webho
             Err(WebhookCallError::Server(text))
         }
         status => Err(WebhookCallError::Status(status.as_u16())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_are_cleaned() {
-        for (path, expected) in [
-            ("//mutate", "/mutate"),
-            ("/a/./b/../c/", "/a/c/"),
-            ("/..", "/"),
-            ("/", "/"),
-        ] {
-            assert_eq!(clean_path(path), expected);
-        }
     }
 }

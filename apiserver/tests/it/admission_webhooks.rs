@@ -614,3 +614,32 @@ async fn webhook_that_matches_everything_does_not_see_reviews() {
         .must_create("/apis/authentication.k8s.io/v1/tokenreviews", review)
         .await;
 }
+
+#[tokio::test]
+async fn webhook_call_drops_a_trailing_slash_and_follows_redirects() {
+    let server = Server::start().await;
+    let handler = |request: &http::Request<bytes::Bytes>| {
+        let review: Value = serde_json::from_slice(request.body()).unwrap();
+        if request.uri().path() == "/check" || review["request"]["name"] == "endless" {
+            let redirect = Response::builder()
+                .status(307)
+                .header("location", "/check/");
+            return redirect.body(bytes::Bytes::new()).unwrap();
+        }
+        crate::mock_server::json_response(&json!({
+            "apiVersion": review["apiVersion"],
+            "kind": review["kind"],
+            "response": {"uid": review["request"]["uid"], "allowed": true},
+        }))
+    };
+    let backend = MockServer::start(handler, Duration::ZERO).await;
+    let webhook = webhook_spec("v.test.io", backend.client_config("/check/"), &json!({}));
+    server.register_webhooks(VALIDATING, "v", &[webhook]).await;
+    for (name, expected_code, requests) in [("a", 201, 2), ("endless", 500, 10)] {
+        let (code, body) = server
+            .post(CONFIG_MAPS, &config_map(name, &json!({})))
+            .await;
+        assert_eq!(code, expected_code, "{body}");
+        assert_eq!(backend.take_requests().len(), requests);
+    }
+}
