@@ -43,6 +43,11 @@ EOF
 k delete namespace old --wait=false
 "#;
 
+const CREATE_TOKEN: &str = r#"
+k create --raw /api/v1/namespaces/default/serviceaccounts/app/token -f - <<<'{"spec": {}}' |
+    grep -o '"token": *"[^"]*' | cut -d'"' -f4 >token
+"#;
+
 fn prepare_assets(dir: &Path) -> Output {
     let mut command = Command::new(kontiki_binary());
     run(command.args(["envtest", "bin"]).current_dir(dir), TIMEOUT)
@@ -167,11 +172,16 @@ fn tokens_are_signed_with_the_given_key() {
     };
     let _store = environment.start_store();
     let use_token = || environment.shell("anyone --token=$(<token) get --raw /api");
+    let use_rsa = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=signer \
+        -keyout sa-signer.key -out sa-signer.crt";
+    environment.shell(use_rsa).expect_ok();
     environment.with_api_server("", || {
-        let create = r#"k create serviceaccount app
-            k create --raw /api/v1/namespaces/default/serviceaccounts/app/token -f - <<<'{"spec": {}}' |
-                grep -o '"token": *"[^"]*' | cut -d'"' -f4 >token"#;
-        environment.shell(create).expect_ok();
+        environment.shell("k create serviceaccount app").expect_ok();
+        environment.shell(CREATE_TOKEN).expect_ok();
+        let issuer = environment
+            .shell("k get --raw /.well-known/openid-configuration")
+            .expect_ok();
+        assert!(issuer.contains("RS256"), "{issuer}");
     });
     environment.with_api_server("", || {
         until_ok("the token survives a restart", || {
@@ -183,6 +193,8 @@ fn tokens_are_signed_with_the_given_key() {
     environment.with_api_server("", || {
         let refused = use_token().stderr;
         assert!(refused.contains("must be logged in"), "{refused}");
+        environment.shell(CREATE_TOKEN).expect_ok();
+        use_token().expect_ok();
     });
 }
 

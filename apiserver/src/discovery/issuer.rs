@@ -49,7 +49,7 @@ async fn serve_document(issuer: &TokenIssuer, path: &str) -> Result<Response<Bod
             "jwks_uri": format!("{}{JWKS_PATH}", name.trim_end_matches('/')),
             "response_types_supported": ["id_token"],
             "subject_types_supported": ["public"],
-            "id_token_signing_alg_values_supported": ["ES256"],
+            "id_token_signing_alg_values_supported": [issuer.signing_algorithm()],
         });
         ("application/json", configuration)
     };

@@ -9,7 +9,6 @@ use clap::Args;
 use kontiki_apiserver::{SecurityConfig, TlsConfig};
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 use kontiki_registry::admission::node_port::NodePortRange;
-use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 
 use super::heading;
 use super::network::parse_cidr;
@@ -104,7 +103,7 @@ pub struct KubeApiserverArgs {
     #[arg(long, value_name = "FILE", required = true, help_heading = heading::AUTHN)]
     service_account_key_file: Vec<PathBuf>,
 
-    /// P-256 private key that signs service account tokens
+    /// RSA, P-256 or P-384 private key that signs service account tokens
     #[arg(long, value_name = "FILE", help_heading = heading::AUTHN)]
     service_account_signing_key_file: PathBuf,
 
@@ -164,20 +163,8 @@ impl KubeApiserverArgs {
         for file in &self.service_account_key_file {
             public_keys.extend(read_public_keys(file)?);
         }
-        security.set_token_keys(&self.signing_key()?.serialize_pem(), &public_keys)?;
+        let signing_key = read_private_key(&self.service_account_signing_key_file)?;
+        security.set_token_keys(&signing_key.serialize_pem(), &public_keys)?;
         Ok(security)
-    }
-
-    fn signing_key(&self) -> Result<KeyPair> {
-        let key = read_private_key(&self.service_account_signing_key_file)?;
-        if key.is_compatible(&PKCS_ECDSA_P256_SHA256) {
-            return Ok(key);
-        }
-        // The test library generates the key, so the user could do nothing about an error.
-        tracing::warn!(
-            "--service-account-signing-key-file is not a P-256 key; tokens are signed with a \
-             temporary key instead"
-        );
-        Ok(KeyPair::generate()?)
     }
 }

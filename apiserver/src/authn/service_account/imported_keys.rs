@@ -1,5 +1,5 @@
-//! The public keys with which a migrated cluster's kube-apiserver verified service account tokens.
-//! They keep those tokens valid, and sign nothing.
+//! Public keys from outside that verify service account tokens: those of a migrated cluster's
+//! kube-apiserver, or those of `--service-account-key-file`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -19,7 +19,7 @@ const IMPORTED_MARKER: &str = "imported.";
 pub(crate) struct ImportedKey {
     /// The `kid` that kube-apiserver derives from the key.
     pub(super) id: String,
-    algorithm: Algorithm,
+    pub(super) algorithm: Algorithm,
     key: DecodingKey,
     pub(super) jwk: Value,
 }

@@ -65,6 +65,10 @@ impl TokenIssuer {
         &self.names
     }
 
+    pub(crate) fn signing_algorithm(&self) -> jsonwebtoken::Algorithm {
+        self.keys.signing_algorithm()
+    }
+
     /// Returns the keys for signing, and creates one if necessary.
     pub(crate) async fn signing_keys(&self) -> Result<Arc<KeySet>> {
         Ok(self

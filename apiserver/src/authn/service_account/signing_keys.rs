@@ -21,7 +21,7 @@ use kontiki_base::kv::{
 use kontiki_base::{KeyRange, Revision, limits};
 use kontiki_registry::status::Status;
 use parking_lot::RwLock;
-use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData as _};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -47,7 +47,7 @@ const _: () = assert!(
 );
 /// Cached keys are reloaded after this long, because a key may have been added or removed.
 const KEY_CACHE_TTL: Duration = Duration::from_secs(10);
-/// The algorithm with which tokens are signed.
+/// The algorithm of the keys in the store.
 pub(crate) const ALGORITHM: Algorithm = Algorithm::ES256;
 
 pub(crate) struct SigningKey {
@@ -66,8 +66,18 @@ pub(crate) enum InvalidKey {
     Pem(#[from] rcgen::Error),
     #[error("the key must use the P-256 curve")]
     WrongCurve,
-    #[error("a public key must be an RSA, P-256 or P-384 key")]
-    UnsupportedPublicKey,
+    #[error("each key must be an RSA, P-256 or P-384 key")]
+    UnsupportedType,
+    #[error("cannot sign with the RSA key: {0}")]
+    Rsa(#[from] jsonwebtoken::errors::Error),
+}
+
+fn token_header(algorithm: Algorithm, key_id: &str) -> Header {
+    Header {
+        typ: None,
+        kid: Some(key_id.to_owned()),
+        ..Header::new(algorithm)
+    }
 }
 
 impl SigningKey {
@@ -87,11 +97,7 @@ impl SigningKey {
 
     /// Returns a signed JWT with these claims.
     fn sign(&self, claims: &impl Serialize) -> Result<String, jsonwebtoken::errors::Error> {
-        let header = Header {
-            typ: None,
-            kid: Some(self.id.clone()),
-            ..Header::new(ALGORITHM)
-        };
+        let header = token_header(ALGORITHM, &self.id);
         kontiki_proto::jwt::encode(&header, claims, &self.encoding_key)
     }
 
@@ -164,6 +170,8 @@ impl PublicKey<'_> {
 /// All keys at one store revision, ordered from oldest to newest.
 #[derive(Default)]
 pub(crate) struct KeySet {
+    /// An administrator's key, which signs instead of `keys`. Its public half is in `imported`.
+    fixed_signer: Option<(Header, EncodingKey)>,
     keys: Vec<SigningKey>,
     retired: Vec<RetiredKey>,
     imported: Vec<ImportedKey>,
@@ -176,18 +184,23 @@ impl KeySet {
         signing_key_pem: &str,
         public_keys: &[Vec<u8>],
     ) -> Result<Self, InvalidKey> {
-        let mut signing_key = SigningKey::from_pem(0, signing_key_pem)?;
-        let mut imported = Vec::new();
+        let import = |der: &[u8]| ImportedKey::from_der(der).ok_or(InvalidKey::UnsupportedType);
+        let pair = KeyPair::from_pem(signing_key_pem)?;
+        let public = import(&pair.subject_public_key_info())?;
+        let private = match public.algorithm {
+            Algorithm::RS256 => EncodingKey::from_rsa_pem(signing_key_pem.as_bytes())?,
+            _ => EncodingKey::from_ec_der(pair.serialized_der()),
+        };
+        let fixed_signer = Some((token_header(public.algorithm, &public.id), private));
+        let mut imported = vec![public];
         for der in public_keys {
-            let key = ImportedKey::from_der(der).ok_or(InvalidKey::UnsupportedPublicKey)?;
-            if der.ends_with(&signing_key.point) {
-                signing_key.id = key.id;
-            } else {
+            let key = import(der)?;
+            if imported.iter().all(|known| known.id != key.id) {
                 imported.push(key);
             }
         }
         Ok(Self {
-            keys: vec![signing_key],
+            fixed_signer,
             imported,
             ..Self::default()
         })
@@ -236,11 +249,12 @@ impl KeySet {
 
     /// Returns a JWT with these claims, signed with the active key.
     pub(crate) fn sign(&self, claims: &impl Serialize, now: i64) -> Result<String, Status> {
-        let key = self
-            .active_key(now)
-            .ok_or_else(|| Status::internal("no token signing key is available"))?;
-        key.sign(claims)
-            .map_err(|error| Status::internal(&error.to_string()))
+        let signed = match (&self.fixed_signer, self.active_key(now)) {
+            (Some((header, key)), _) => kontiki_proto::jwt::encode(header, claims, key),
+            (None, Some(key)) => key.sign(claims),
+            (None, None) => return Err(Status::internal("no token signing key is available")),
+        };
+        signed.map_err(|error| Status::internal(&error.to_string()))
     }
 
     /// Returns the public keys as JSON Web Keys.
@@ -278,6 +292,14 @@ fn now_secs(env: &dyn Env) -> i64 {
 }
 
 impl KeyCache {
+    pub(super) fn signing_algorithm(&self) -> Algorithm {
+        let signer = self
+            .fixed
+            .as_ref()
+            .and_then(|keys| keys.fixed_signer.as_ref());
+        signer.map_or(ALGORITHM, |(header, _)| header.alg)
+    }
+
     fn snapshot(&self) -> (Arc<KeySet>, Option<MonoTime>) {
         self.cached.read().clone()
     }
@@ -364,6 +386,7 @@ impl KeyCache {
             .filter_map(RetiredKey::from_entry)
             .collect();
         let key_set = Arc::new(KeySet {
+            fixed_signer: None,
             keys: keys.collect(),
             retired,
             imported: response
