@@ -206,7 +206,15 @@ fn what_cannot_be_honored_is_refused_by_name() {
     for (flag, name) in [
         ("--watch-cache=false", "--watch-cache"),
         ("--allow-privileged=false", "--allow-privileged=false"),
-        ("--disable-admission-plugins=Priority", "Priority"),
+        (
+            "--disable-admission-plugins=NodeRestriction",
+            "NodeRestriction",
+        ),
+        (
+            "--enable-admission-plugins=ServiceAccount",
+            "ServiceAccount",
+        ),
+        ("--kubelet-insecure-tls=true", "--kubelet-insecure-tls"),
         ("--feature-gates=WatchList=false", "WatchList"),
         ("--runtime-config=batch/v1=false", "batch/v1"),
         ("--controllers=garbage", "\"garbage\""),
@@ -234,6 +242,7 @@ fn assets_replace_links_but_not_binaries() {
     let server = Path::new(printed.trim_end()).join("kube-apiserver");
     let help = run(Command::new(&server).arg("--help"), TIMEOUT).expect_ok();
     assert!(help.contains("--etcd-servers"), "{help}");
+    assert!(!help.contains("--kubelet-insecure-tls"), "{help}");
 
     std::fs::remove_file(&server).unwrap();
     std::fs::write(&server, "upstream").unwrap();

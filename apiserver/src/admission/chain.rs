@@ -8,7 +8,7 @@
 //! 3. built-in validating plugins, validating policies, validating webhooks;
 //! 4. ResourceQuota, which is charged in the transaction that commits the write (`quota.rs`).
 
-use kontiki_registry::admission::{Request, node_restriction, topology};
+use kontiki_registry::admission::{DefaultPlugin, Request, node_restriction, topology};
 use kontiki_registry::authz::User;
 use kontiki_registry::before_write::{self, CreateContext};
 use kontiki_registry::delete::DeleteOptions;
@@ -360,6 +360,7 @@ impl AdmissionChain {
         node_restriction::restrict_write(&request, object, None)?;
         let is_binding = subresource == "binding" || target.resource_type.kind == "Binding";
         if is_binding
+            && self.runs(DefaultPlugin::PodTopologyLabels)
             && let Some(node) = self
                 .storage
                 .cached_node(topology::node_of_binding(object))

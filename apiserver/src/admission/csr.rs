@@ -3,7 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kontiki_registry::admission::{Request, node_restriction};
+use kontiki_registry::admission::{DefaultPlugin, Request, node_restriction};
 use kontiki_registry::authz::User;
 use kontiki_registry::csr;
 use kontiki_registry::field::{Errors, Path};
@@ -42,7 +42,10 @@ impl AdmissionChain {
         }
         let parsed = ParsedCsr::from_object(new).map_err(invalid)?;
         node_restriction::restrict_csr(request, new, &parsed.subject.common_name)?;
-        if csr::signer_name(new) == csr::API_CLIENT_SIGNER && parsed.subject.is_system_masters() {
+        if csr::signer_name(new) == csr::API_CLIENT_SIGNER
+            && parsed.subject.is_system_masters()
+            && self.runs(DefaultPlugin::CertificateSubjectRestriction)
+        {
             return Err(Status::forbidden(
                 &target.resource_type,
                 &target.name,
@@ -76,7 +79,11 @@ impl AdmissionChain {
             return Ok(());
         };
         let signer = csr::signer_name(old);
-        if !self.authorizer.allows_signer(user, verb, signer).await {
+        let plugin = match verb {
+            "approve" => DefaultPlugin::CertificateApproval,
+            _ => DefaultPlugin::CertificateSigning,
+        };
+        if self.runs(plugin) && !self.authorizer.allows_signer(user, verb, signer).await {
             let reason =
                 format!("user not permitted to {verb} requests with signerName {signer:?}");
             return Err(Status::forbidden(

@@ -11,7 +11,7 @@ use kontiki_registry::admission::allocation::Taken;
 use kontiki_registry::admission::cluster_ip::DEFAULT_SERVICE_CIDR;
 use kontiki_registry::admission::node_port::NodePortRange;
 use kontiki_registry::admission::service::Allocations;
-use kontiki_registry::admission::{self, RelatedObjects, Request, RequiredObjects};
+use kontiki_registry::admission::{self, DefaultPlugin, RelatedObjects, Request, RequiredObjects};
 use kontiki_registry::status::Status;
 use serde_json::{Value, json};
 
@@ -131,7 +131,10 @@ impl AdmissionInputs {
     ) -> Result<()> {
         let is_new_pod = old.is_none() && request.core_kind() == Some("Pod");
         let verdict = self.with_related_objects(|related| {
-            if is_new_pod && let Some(namespace) = related.namespace {
+            if is_new_pod
+                && self.config.runs(DefaultPlugin::PodSecurity)
+                && let Some(namespace) = related.namespace
+            {
                 let config = &related.config.pod_security;
                 let (key, value) = config.audit_annotation(&request.user.name, object, namespace);
                 crate::audit::context::annotate(key, &value);

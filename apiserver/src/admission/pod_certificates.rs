@@ -1,6 +1,7 @@
 //! Admission of ClusterTrustBundles and PodCertificateRequests: their X.509 content, the permission
 //! to act for a signer, and the restriction of nodes to their own pods.
 
+use kontiki_registry::admission::DefaultPlugin;
 use kontiki_registry::admission::pod_certificate::{Subjects, check_subjects};
 use kontiki_registry::authz::User;
 use kontiki_registry::csr::{GROUP, signer_name};
@@ -36,6 +37,7 @@ impl AdmissionChain {
         }
         let signer = signer_name(new);
         if signer.is_empty()
+            || !self.runs(DefaultPlugin::ClusterTrustBundleAttest)
             || old.is_some_and(|old| changes_only_gc_fields(new, old))
             || self.authorizer.allows_signer(user, "attest", signer).await
         {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kontiki_registry::admission::Config;
 use kontiki_registry::admission::optional::Plugin;
+use kontiki_registry::admission::{Config, DefaultPlugin};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -13,15 +13,8 @@ use super::event_rate_limit::EventRateLimit;
 use crate::error::ConfigError;
 use crate::util::config_file;
 
-/// Naming one of these changes nothing, because it runs by default.
-const ALWAYS_ON: &str = "AlwaysAdmit CertificateApproval CertificateSigning \
-    CertificateSubjectRestriction ClusterTrustBundleAttest DefaultIngressClass DefaultStorageClass \
-    DefaultTolerationSeconds LimitRanger MutatingAdmissionPolicy MutatingAdmissionWebhook \
-    NamespaceExists NamespaceLifecycle NodeRestriction PersistentVolumeClaimResize \
-    PodResizeValidator PodTopologyLabels Priority ResourceQuota RuntimeClass ServiceAccount \
-    StorageObjectInUseProtection TaintNodesByCondition ValidatingAdmissionPolicy \
-    ValidatingAdmissionWebhook NodeDeclaredFeatureValidator JobValidation PodGroupProtection \
-    PodGroupWorkloadExists";
+/// kube-apiserver's optional plugins that need not be enabled, because their rules hold by default.
+const IMPLIED: [&str; 3] = ["AlwaysAdmit", "NamespaceExists", "NodeRestriction"];
 const OPTIONAL: &str = "AlwaysPullImages, DenyServiceExternalIPs, EventRateLimit, \
     ExtendedResourceToleration, LimitPodHardAntiAffinityTopology, \
     OwnerReferencesPermissionEnforcement, PodNodeSelector";
@@ -44,27 +37,22 @@ pub struct AdmissionSettings {
     pub plugins: Vec<String>,
     /// The path of an `AdmissionConfiguration`.
     pub config_file: Option<PathBuf>,
-    /// Turns the plugin `ServiceAccount` off, so that pods need no ServiceAccount and get no token.
-    pub skips_service_account: bool,
+    /// The default plugins to turn off.
+    pub disabled: Vec<DefaultPlugin>,
 }
 
 impl AdmissionSettings {
     /// Returns whether kube-apiserver has a plugin with this name.
     pub fn is_known(plugin: &str) -> bool {
-        let mut others = OPTIONAL
-            .split(", ")
-            .chain(UNSUPPORTED)
-            .chain(["PodSecurity"]);
-        is_always_on(plugin) || others.any(|known| known == plugin)
+        let mut others = OPTIONAL.split(", ").chain(UNSUPPORTED);
+        is_on_by_default(plugin) || others.any(|known| known == plugin)
     }
 
     /// Returns whether a server with these settings runs the plugin.
     pub fn runs(&self, plugin: &str) -> bool {
-        let is_default = match plugin {
-            "AlwaysAdmit" | "NamespaceExists" => false,
-            "PodSecurity" => true,
-            "ServiceAccount" => !self.skips_service_account,
-            _ => is_always_on(plugin),
+        let is_default = match DefaultPlugin::from_name(plugin) {
+            Some(plugin) => !self.disabled.contains(&plugin),
+            None => plugin == "NodeRestriction",
         };
         is_default || self.plugins.iter().any(|name| name.trim() == plugin)
     }
@@ -134,20 +122,26 @@ pub(crate) struct Plugins {
 impl Plugins {
     pub(crate) fn open(settings: &AdmissionSettings) -> Result<Self, ConfigError> {
         let names = settings.plugins.iter().map(|name| name.trim());
-        let names = BTreeSet::from_iter(names.chain(["PodSecurity"]));
+        let pod_security = settings.runs("PodSecurity").then_some("PodSecurity");
+        let names = BTreeSet::from_iter(names.chain(pod_security));
+        if settings.runs("NamespaceExists") && !settings.runs("NamespaceLifecycle") {
+            return Err(ConfigError::invalid(
+                "NamespaceExists needs NamespaceLifecycle: do not disable that",
+            ));
+        }
         let file = settings.config_file.as_deref();
         let mut configurations = file
             .map(|file| read_configurations(file, &names))
             .transpose()?
             .unwrap_or_default();
         let mut plugins = Self::default();
-        Arc::make_mut(&mut plugins.config).skips_service_account = settings.skips_service_account;
+        Arc::make_mut(&mut plugins.config).disabled = settings.disabled.clone();
         for name in names {
             let enabled = plugins.enable(name, configurations.remove(name));
             enabled.map_err(|error| ConfigError::within(name, error))?;
         }
         for name in configurations.keys() {
-            if is_always_on(name) {
+            if settings.runs(name) || IMPLIED.contains(&name.as_str()) {
                 return Err(ConfigError::within(name, NO_CONFIGURATION));
             }
             tracing::warn!(
@@ -194,7 +188,7 @@ impl Plugins {
                 optional.push(Plugin::LimitPodHardAntiAffinityTopology)
             }
             ("OwnerReferencesPermissionEnforcement", _) => self.checks_owner_references = true,
-            _ if is_always_on(name) || matches!(name, "PodSecurity" | "") => {}
+            _ if is_on_by_default(name) || name.is_empty() => {}
             _ => {
                 return Err(ConfigError::Invalid(format!(
                     "is not supported; the optional plugins are {OPTIONAL}"
@@ -207,6 +201,6 @@ impl Plugins {
 
 const NO_CONFIGURATION: &str = "takes no configuration in Kontiki: remove it from the file";
 
-fn is_always_on(name: &str) -> bool {
-    ALWAYS_ON.split(' ').any(|known| known == name)
+fn is_on_by_default(name: &str) -> bool {
+    DefaultPlugin::from_name(name).is_some() || IMPLIED.contains(&name)
 }

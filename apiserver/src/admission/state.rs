@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kontiki_registry::admission::DefaultPlugin;
 use kontiki_registry::admission::node_port::NodePortRange;
 
 use kontiki_base::env::Env;
@@ -28,4 +29,10 @@ pub(crate) struct AdmissionChain {
     pub(crate) flow_control_enabled: bool,
     pub(crate) experiments_enabled: bool,
     pub(crate) node_ports: NodePortRange,
+}
+
+impl AdmissionChain {
+    pub(crate) fn runs(&self, plugin: DefaultPlugin) -> bool {
+        self.plugins.config.runs(plugin)
+    }
 }

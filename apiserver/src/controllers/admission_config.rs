@@ -8,11 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::select_all;
 use kontiki_base::Revision;
+use kontiki_registry::admission::DefaultPlugin;
 use kontiki_registry::dynamic_admission::policy::{Binding, Policy};
 use kontiki_registry::dynamic_admission::webhook::Webhook;
 use serde_json::Value;
 
 use super::context::ControllerContext;
+use crate::admission::AdmissionChain;
 use crate::admission::config::{AdmissionConfig, BoundPolicy, DynamicAdmission};
 use crate::storage::cache::resource::ResourceCache;
 
@@ -43,15 +45,20 @@ struct ParsedConfig {
 }
 
 impl ParsedConfig {
-    fn snapshot(&self) -> AdmissionConfig {
-        let [mutating_webhooks, validating_webhooks] = self.webhooks.each_ref().map(|webhooks| {
-            webhooks
-                .values()
-                .flat_map(|(_, webhooks)| webhooks.clone())
-                .collect()
-        });
-        let [mutating_policies, validating_policies] =
+    fn snapshot(&self, admission: &AdmissionChain) -> AdmissionConfig {
+        let [mut mutating_webhooks, mut validating_webhooks]: [Vec<_>; 2] =
+            self.webhooks.each_ref().map(|webhooks| {
+                webhooks
+                    .values()
+                    .flat_map(|(_, webhooks)| webhooks.clone())
+                    .collect()
+            });
+        let [mut mutating_policies, mut validating_policies] =
             [0, 1].map(|i| bind_policies(&self.policies[i], &self.bindings[i]));
+        mutating_webhooks.retain(|_| admission.runs(DefaultPlugin::MutatingAdmissionWebhook));
+        validating_webhooks.retain(|_| admission.runs(DefaultPlugin::ValidatingAdmissionWebhook));
+        mutating_policies.retain(|_| admission.runs(DefaultPlugin::MutatingAdmissionPolicy));
+        validating_policies.retain(|_| admission.runs(DefaultPlugin::ValidatingAdmissionPolicy));
         AdmissionConfig {
             mutating_webhooks,
             validating_webhooks,
@@ -124,7 +131,7 @@ pub(crate) async fn run(ctx: ControllerContext, dynamic: Arc<DynamicAdmission>, 
                     Arc::new(Binding::from_json(object))
                 })
             });
-        dynamic.publish(parsed_config.snapshot());
+        dynamic.publish(parsed_config.snapshot(&ctx.verbs.admission));
         tokio::select! {
             // `changed()` cannot fail, because this function holds the caches that own the senders.
             _ = select_all(receivers.iter_mut().map(|receiver| Box::pin(receiver.changed()))) => {}

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_base::kv::{KeyValue, RangeReq};
 use kontiki_base::{Code, KeyRange};
+use kontiki_registry::admission::DefaultPlugin;
 use kontiki_registry::admission::quota::{self, Charge, ClaimContext};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
@@ -255,6 +256,9 @@ impl Verbs {
         writes: &'a [PreparedWrite],
     ) -> Result<BTreeSet<&'a str>> {
         let mut namespaces = BTreeSet::new();
+        if !self.admission.runs(DefaultPlugin::ResourceQuota) {
+            return Ok(namespaces);
+        }
         for write in chargeable_writes(writes).filter(|write| !write.target.namespace.is_empty()) {
             for (_, revision) in &write.preconditions {
                 self.storage.wait_until_fresh(*revision).await?;

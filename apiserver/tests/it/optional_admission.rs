@@ -5,6 +5,7 @@ use std::path::Path;
 use http::Method;
 use kontiki_apiserver::{AdmissionSettings, SecurityConfig, SecuritySettings};
 use kontiki_mvcc::LocalKv;
+use kontiki_registry::admission::DefaultPlugin;
 use kontiki_wait::eventually;
 use serde_json::{Value, json};
 
@@ -217,4 +218,57 @@ async fn configurations_that_kubernetes_tolerates_are_accepted() {
         std::fs::write(dir.path().join("all.yaml"), file.to_string()).unwrap();
         SecurityConfig::open(settings).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn disabled_default_plugins_neither_change_nor_reject_objects() {
+    let names = "DefaultStorageClass DefaultTolerationSeconds LimitRanger NamespaceLifecycle \
+        PodSecurity Priority ResourceQuota RuntimeClass ServiceAccount \
+        StorageObjectInUseProtection TaintNodesByCondition ValidatingAdmissionWebhook";
+    let disabled = names
+        .split(' ')
+        .map(|name| DefaultPlugin::from_name(name).unwrap());
+    let mut settings = SecuritySettings::default();
+    settings.admission.disabled.extend(disabled);
+    let server = Server::start_with_security(&LocalKv::new(), settings).await;
+    let named = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
+    let create = async |plural: &str, object: Value| {
+        server
+            .must_create(&format!("{DEFAULT}/{plural}"), object)
+            .await
+    };
+
+    let labels =
+        json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "baseline"}}});
+    assert_eq!(server.merge_patch(DEFAULT, &labels).await.0, 200);
+    let limits = json!({"limits": [{"type": "Pod", "min": {"cpu": "1"}}]});
+    create("limitranges", named(limits)).await;
+    create("resourcequotas", named(json!({"hard": {"pods": "0"}}))).await;
+    let usage = json!({"status": {"hard": {"pods": "0"}, "used": {"pods": "0"}}});
+    let status = format!("{DEFAULT}/resourcequotas/a/status");
+    assert_eq!(server.merge_patch(&status, &usage).await.0, 200);
+    let webhooks = json!({"metadata": {"name": "a"}, "webhooks": [{
+        "name": "a.test.io",
+        "clientConfig": {"service": {"namespace": "default", "name": "missing"}},
+        "rules": [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["pods"]}],
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    }]});
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    server.must_create(path, webhooks).await;
+    server.activity.wait_until_idle().await;
+
+    let spec = json!({"hostPID": true, "priorityClassName": "a", "runtimeClassName": "a"});
+    let created = create("pods", pod(spec)).await;
+    assert!(created["spec"]["tolerations"].is_null(), "{created}");
+    server
+        .must_create("/api/v1/namespaces/missing/pods", pod(json!({})))
+        .await;
+    let node = server.must_create("/api/v1/nodes", named(json!({}))).await;
+    assert!(node["spec"]["taints"].is_null(), "{node}");
+    let spec =
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}});
+    let pvc = create("persistentvolumeclaims", named(spec)).await;
+    assert!(pvc["spec"]["storageClassName"].is_null(), "{pvc}");
+    assert!(pvc["metadata"]["finalizers"].is_null(), "{pvc}");
 }

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use clap::{ArgAction, Args};
 use kontiki_apiserver::AdmissionSettings;
 use kontiki_machinery::duration_flags::parse_duration_or_nanos;
+use kontiki_registry::admission::DefaultPlugin;
 use kontiki_store::config::{cipher_suites, find_cipher_suite};
 use rustls::SupportedCipherSuite;
 
@@ -47,9 +48,11 @@ pub(super) struct HardeningArgs {
 }
 
 impl HardeningArgs {
-    pub(super) fn disables(&self, plugin: &str) -> bool {
-        let mut disabled = self.disable_admission_plugins.iter();
-        disabled.any(|name| name.trim() == plugin)
+    pub(super) fn disabled_default_plugins(&self) -> Vec<DefaultPlugin> {
+        let names = self.disable_admission_plugins.iter();
+        names
+            .filter_map(|name| DefaultPlugin::from_name(name.trim()))
+            .collect()
     }
 
     /// Fails if a flag states something that does not hold.
@@ -78,7 +81,7 @@ impl HardeningArgs {
             );
             ensure!(
                 !admission.runs(plugin),
-                "cannot disable {plugin}: it is a default plugin, or in --enable-admission-plugins"
+                "cannot disable {plugin}: it is always on, or in --enable-admission-plugins"
             );
         }
         Ok(())

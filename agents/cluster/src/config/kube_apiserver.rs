@@ -12,7 +12,7 @@ use kontiki_registry::admission::node_port::NodePortRange;
 
 use super::heading;
 use super::network::parse_cidr;
-use super::security::SecurityArgs;
+use super::security::{SecurityArgs, with_standalone_help};
 use crate::host::files::read_file;
 use crate::pki::key_files::{read_private_key, read_public_keys};
 
@@ -20,7 +20,7 @@ pub const CONTROLLERS_VARIABLE: &str = "KONTIKI_ENVTEST_CONTROLLERS";
 
 // envtest repeats a flag to which a suite has appended a value.
 #[derive(Debug, Args)]
-#[command(args_override_self = true)]
+#[command(args_override_self = true, mut_args = with_standalone_help)]
 pub struct KubeApiserverArgs {
     /// URLs of etcd or `kontiki store`, without TLS. No other API server may use that store
     #[arg(long, value_name = "LIST", value_delimiter = ',', required = true)]

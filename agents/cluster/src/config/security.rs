@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use clap::{ArgAction, ArgGroup, Args};
+use clap::{Arg, ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{
     AdmissionSettings, AuditLogMode, AuditLogSettings, AuditSettings, AuditWebhookSettings,
     FlowControlSettings, KeyNames, OidcSettings, SecurityConfig, SecuritySettings, SigningSettings,
@@ -327,6 +327,20 @@ pub fn store_cas(store: &StoreConfig) -> Vec<Pem> {
         .collect()
 }
 
+/// Corrects the help of these flags for [`SecurityArgs::load_standalone`].
+pub(super) fn with_standalone_help(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "disable_admission_plugins" => arg
+            .help("Admission plugins to turn off, such as ServiceAccount")
+            .help_heading(ADMISSION_HEADING),
+        "kubelet_insecure_tls"
+        | "cluster_signing_cert_file"
+        | "cluster_signing_key_file"
+        | "cluster_signing_duration" => arg.hide(true),
+        _ => arg,
+    }
+}
+
 impl SecurityArgs {
     /// Reads and validates all files that the flags refer to. The CSR signer must be neither `ca`
     /// nor a CA that the store trusts.
@@ -341,8 +355,12 @@ impl SecurityArgs {
             self.cluster_signing_cert_file.is_none(),
             "--cluster-signing-cert-file is not supported here: no controller signs certificates"
         );
+        ensure!(
+            !self.kubelet_insecure_tls,
+            "--kubelet-insecure-tls is not supported here: this server connects to no kubelet"
+        );
         let mut settings = self.settings(None)?;
-        settings.admission.skips_service_account = self.hardening.disables("ServiceAccount");
+        settings.admission.disabled = self.hardening.disabled_default_plugins();
         settings.is_standalone = true;
         self.open(settings).await
     }
@@ -384,7 +402,7 @@ impl SecurityArgs {
             admission: AdmissionSettings {
                 plugins: self.enable_admission_plugins.clone(),
                 config_file: self.admission_control_config_file.clone(),
-                skips_service_account: false,
+                disabled: Vec::new(),
             },
             signing,
             flow_control: FlowControlSettings {

@@ -16,12 +16,14 @@
 //! - [`storage_protection`]: the finalizers of PVs, PVCs and VolumeAttributesClasses.
 //! - `dra_admin_access`: admin access to devices.
 //! - [`service`], [`cluster_ip`], `ip_families`: allocation of cluster IPs and node ports.
+//! - `default_plugin`: the names of the plugins that are on by default.
 //! - [`optional`]: the plugins that are off by default.
 //! - `denial`: the error of the checks that end in a 403.
 
 pub mod allocation;
 pub mod cluster_ip;
 pub mod default_class;
+mod default_plugin;
 mod denial;
 mod dra_admin_access;
 mod ip_families;
@@ -46,6 +48,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+pub use self::default_plugin::DefaultPlugin;
 pub use self::denial::Denial;
 use crate::authz::User;
 use crate::json::{semantic_eq, str_at};
@@ -57,8 +60,13 @@ use crate::status::Status;
 pub struct Config {
     pub pod_security: pod_security::Config,
     pub optional: Vec<optional::Plugin>,
-    /// Turns the plugin `ServiceAccount` off.
-    pub skips_service_account: bool,
+    pub disabled: Vec<DefaultPlugin>,
+}
+
+impl Config {
+    pub fn runs(&self, plugin: DefaultPlugin) -> bool {
+        !self.disabled.contains(&plugin)
+    }
 }
 
 /// The objects that the API server must read before it can run admission for a request.
@@ -167,7 +175,7 @@ pub fn required_objects(
         .map(|old| str_at(old, &["metadata", "name"]).into());
     RequiredObjects {
         namespace: req.resource_type.namespaced,
-        service_account: (adds_containers && !config.skips_service_account)
+        service_account: (adds_containers && config.runs(DefaultPlugin::ServiceAccount))
             .then(|| pod::service_account_name(obj).to_string()),
         runtime_class: is_new_pod.then(|| spec_field("runtimeClassName")).flatten(),
         node: (is_new_pod || is_resize)
@@ -179,7 +187,9 @@ pub fn required_objects(
         ingress_classes: req.resource_type.group == "networking.k8s.io"
             && req.resource_type.kind == "Ingress"
             && req.subresource.is_none(),
-        limit_ranges: is_new_pod || is_resize || is_core_kind("PersistentVolumeClaim"),
+        // Without LimitRanges, the plugin does nothing.
+        limit_ranges: config.runs(DefaultPlugin::LimitRanger)
+            && (is_new_pod || is_resize || is_core_kind("PersistentVolumeClaim")),
         pods_in_namespace,
         services: is_core_kind("Service"),
     }
@@ -195,7 +205,15 @@ pub fn admit_create(
     obj: &mut Value,
     related: &RelatedObjects<'_>,
 ) -> Result<(), Status> {
-    namespace_lifecycle::check_create(req, obj, related.namespace)?;
+    let runs = |plugin| related.config.runs(plugin);
+    let protect = |obj: &mut Value, finalizer| {
+        if runs(DefaultPlugin::StorageObjectInUseProtection) {
+            storage_protection::add_protection_finalizer(obj, finalizer);
+        }
+    };
+    if runs(DefaultPlugin::NamespaceLifecycle) {
+        namespace_lifecycle::check_create(req, obj, related.namespace)?;
+    }
     node_restriction::restrict_write(req, obj, None)?;
     if req.subresource.is_some() {
         return Ok(());
@@ -207,31 +225,25 @@ pub fn admit_create(
         ("", "Pod") => {
             limit_ranger::apply_defaults(obj, related.limit_ranges);
             mutate_optional(req, obj, None, related);
-            pod::admit_create(req, obj, related)
+            pod::admit_create(req, obj, related)?;
         }
-        ("", "Node") => {
+        ("", "Node") if runs(DefaultPlugin::TaintNodesByCondition) => {
             node_restriction::taint_not_ready(obj);
-            Ok(())
         }
         ("", "PersistentVolumeClaim") => {
-            default_class::default_storage_class(obj, related.storage_classes);
-            storage_protection::add_protection_finalizer(obj, "kubernetes.io/pvc-protection");
-            Ok(())
+            if runs(DefaultPlugin::DefaultStorageClass) {
+                default_class::default_storage_class(obj, related.storage_classes);
+            }
+            protect(obj, "kubernetes.io/pvc-protection");
         }
-        ("", "PersistentVolume") => {
-            storage_protection::add_protection_finalizer(obj, "kubernetes.io/pv-protection");
-            Ok(())
-        }
-        ("storage.k8s.io", "VolumeAttributesClass") => {
-            storage_protection::add_protection_finalizer(obj, "kubernetes.io/vac-protection");
-            Ok(())
-        }
-        ("networking.k8s.io", "Ingress") => {
+        ("", "PersistentVolume") => protect(obj, "kubernetes.io/pv-protection"),
+        ("storage.k8s.io", "VolumeAttributesClass") => protect(obj, "kubernetes.io/vac-protection"),
+        ("networking.k8s.io", "Ingress") if runs(DefaultPlugin::DefaultIngressClass) => {
             default_class::default_ingress_class(obj, related.ingress_classes);
-            Ok(())
         }
-        _ => Ok(()),
+        _ => {}
     }
+    Ok(())
 }
 
 fn mutate_optional(
@@ -285,6 +297,7 @@ pub fn validate(
     old: Option<&Value>,
     related: &RelatedObjects<'_>,
 ) -> Result<ValidationOutcome, Status> {
+    let runs = |plugin| related.config.runs(plugin);
     let forbidden = |denial: Denial| {
         Status::forbidden(
             req.resource_type,
@@ -304,7 +317,7 @@ pub fn validate(
         ("", "Pod", "resize") => {
             limit_ranger::check_pod(obj, related.limit_ranges).map_err(forbidden)?;
             old.zip(related.node).map_or(Ok(()), |(old, node)| {
-                pod_resize::check(req.resource_type, obj, old, node)
+                pod_resize::check(&related.config, req.resource_type, obj, old, node)
             })?;
         }
         ("", "Pod", "ephemeralcontainers") => {
@@ -322,12 +335,13 @@ pub fn validate(
             }) =>
         {
             limit_ranger::check_pvc(obj, related.limit_ranges).map_err(forbidden)?;
+            let old = old.filter(|_| runs(DefaultPlugin::PersistentVolumeClaimResize));
             old.map_or(Ok(()), |old| {
                 pvc_resize::check_expansion(obj, old, related.storage_classes)
             })
             .map_err(forbidden)?;
         }
-        ("", "Namespace", "") => {
+        ("", "Namespace", "") if runs(DefaultPlugin::PodSecurity) => {
             pod_security::check_namespace(req.resource_type, obj, old)?;
             let config = &related.config.pod_security;
             let mut warnings = old
@@ -348,7 +362,7 @@ pub fn validate(
         ("resource.k8s.io", "ResourceClaim" | "ResourceClaimTemplate", _) => {
             dra_admin_access::check(obj, old, related.namespace).map_err(forbidden)?
         }
-        ("scheduling.k8s.io", "PriorityClass", "") => {
+        ("scheduling.k8s.io", "PriorityClass", "") if runs(DefaultPlugin::Priority) => {
             priority::check_single_default(obj, related.priority_classes).map_err(forbidden)?
         }
         _ => {}
@@ -360,8 +374,9 @@ pub fn validate(
             .map_err(forbidden)?;
     }
     let config = &related.config.pod_security;
+    let is_checked = runs(DefaultPlugin::PodSecurity) && !config.exempts_user(&req.user.name);
     match (related.namespace, req.subresource_name()) {
-        (Some(namespace), "" | "ephemeralcontainers") if !config.exempts_user(&req.user.name) => {
+        (Some(namespace), "" | "ephemeralcontainers") if is_checked => {
             pod_security::check(config, req.resource_type, obj, old, namespace)
         }
         _ => Ok(ValidationOutcome::default()),

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::denial::Denial;
-use super::{RelatedObjects, Request, mountable_secrets, priority, topology};
+use super::{DefaultPlugin, RelatedObjects, Request, mountable_secrets, priority, topology};
 use crate::defaults::pod::add_default_tolerations;
 use crate::json::{
     ensure_list, ensure_map, go_quote, is_semantically_empty, list_at, list_mut, map_at, set_at,
@@ -38,17 +38,26 @@ pub fn admit_create(
     pod: &mut Value,
     related: &RelatedObjects<'_>,
 ) -> Result<(), Status> {
-    if !related.config.skips_service_account {
+    let runs = |plugin| related.config.runs(plugin);
+    if runs(DefaultPlugin::ServiceAccount) {
         if is_mirror(pod) {
             check_mirror(req, pod)?;
         } else {
             admit_service_account(req, pod, related.service_account)?;
         }
     }
-    priority::resolve_priority(req, pod, related.priority_classes)?;
-    admit_runtime_class(req, pod, related.runtime_class)?;
-    add_default_tolerations(pod);
-    if let Some(node) = related.node {
+    if runs(DefaultPlugin::Priority) {
+        priority::resolve_priority(req, pod, related.priority_classes)?;
+    }
+    if runs(DefaultPlugin::RuntimeClass) {
+        admit_runtime_class(req, pod, related.runtime_class)?;
+    }
+    if runs(DefaultPlugin::DefaultTolerationSeconds) {
+        add_default_tolerations(pod);
+    }
+    if let Some(node) = related.node
+        && runs(DefaultPlugin::PodTopologyLabels)
+    {
         topology::copy_labels(pod, |key| node["metadata"]["labels"][key].as_str());
     }
     Ok(())
@@ -61,8 +70,10 @@ pub(super) fn validate_create(
     pod: &Value,
     related: &RelatedObjects<'_>,
 ) -> Result<(), Status> {
-    check_overhead(req, pod, related.runtime_class)?;
-    if related.config.skips_service_account {
+    if related.config.runs(DefaultPlugin::RuntimeClass) {
+        check_overhead(req, pod, related.runtime_class)?;
+    }
+    if !related.config.runs(DefaultPlugin::ServiceAccount) {
         return Ok(());
     }
     if is_mirror(pod) {

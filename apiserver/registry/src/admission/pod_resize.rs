@@ -4,6 +4,7 @@
 use kontiki_base::node_features::{INIT_CONTAINER_RESIZE, POD_LEVEL_RESIZE};
 use serde_json::Value;
 
+use super::{Config, DefaultPlugin};
 use crate::json::{list_at, semantic_eq, str_at};
 use crate::quantity::Quantity;
 use crate::resource_type::ResourceType;
@@ -13,6 +14,7 @@ use crate::validation::pod::resources;
 
 /// Checks the resize of `old` to `pod` against the node that the pod runs on.
 pub(super) fn check(
+    config: &Config,
     resource_type: &ResourceType,
     pod: &Value,
     old: &Value,
@@ -31,9 +33,10 @@ pub(super) fn check(
         });
         Err(status)
     };
+    let checks_node = config.runs(DefaultPlugin::PodResizeValidator);
     if let Some(os) = node["metadata"]["labels"]["kubernetes.io/os"]
         .as_str()
-        .filter(|os| *os != "linux")
+        .filter(|os| checks_node && *os != "linux")
     {
         let name = str_at(node, &["metadata", "name"]);
         return reject(
@@ -44,6 +47,7 @@ pub(super) fn check(
     let declared = list_at(node, &["status", "declaredFeatures"]);
     if let Some(feature) = required_features(&pod["spec"], &old["spec"])
         .find(|feature| !declared.iter().any(|name| name == feature))
+        && config.runs(DefaultPlugin::NodeDeclaredFeatureValidator)
     {
         let name = str_at(node, &["metadata", "name"]);
         let message = format!(
@@ -57,7 +61,7 @@ pub(super) fn check(
         ));
     }
     let exceeded = exceeded_resources(pod, node);
-    if exceeded.is_empty() {
+    if !checks_node || exceeded.is_empty() {
         return Ok(());
     }
     reject(
@@ -114,6 +118,10 @@ mod tests {
 
     use super::*;
     use crate::resource_table::Registry;
+
+    fn check(kind: &ResourceType, pod: &Value, old: &Value, node: &Value) -> Result<(), Status> {
+        super::check(&Config::default(), kind, pod, old, node)
+    }
 
     #[test]
     fn resize_beyond_the_allocatable_of_the_node_is_refused() {
