@@ -82,6 +82,7 @@ pub use request::user::Caller;
 pub use server::config::{ApiConfig, CheckFailure, ExtraCheck, ExtraMetrics};
 pub use server::handle::{ApiHandle, ApiServer, InProcessApiServer};
 pub use server::local::{ConnectionClosed, LocalConnection, LocalConnector};
+pub use server::scope::Scope;
 pub use server::security::{SecurityConfig, SecuritySettings};
 pub use server::tls::TlsConfig;
 pub use storage::encryption::providers::KeyNames;

@@ -135,6 +135,11 @@ impl Environment {
         assert!(status.success(), "{}", server.log_tail());
     }
 
+    fn field(&self, object: &str, path: &str) -> String {
+        let script = format!("k get {object} -o 'jsonpath={{{path}}}'");
+        self.shell(&script).expect_ok()
+    }
+
     fn names(&self, objects: &str) -> String {
         let script = format!("k get {objects} --ignore-not-found -o name");
         self.shell(&script).expect_ok()
@@ -152,6 +157,9 @@ fn only_the_selected_controllers_run() {
         let defaults = environment.names("-A services,storageclasses,serviceaccounts");
         assert_eq!(defaults, "service/kubernetes\n");
         assert_eq!(environment.names("namespace/old"), "namespace/old\n");
+        let admin_rules = environment.field("clusterrole/admin", ".rules");
+        assert!(!admin_rules.contains("pods"), "{admin_rules}");
+        assert_eq!(environment.names("-A configmaps").lines().count(), 2);
     });
     environment.with_api_server("namespace", || {
         eventually("the namespace is gone", || {
@@ -195,6 +203,10 @@ fn tokens_are_signed_with_the_given_key() {
         assert!(refused.contains("must be logged in"), "{refused}");
         environment.shell(CREATE_TOKEN).expect_ok();
         use_token().expect_ok();
+        let config_map = "-n kube-system configmap/extension-apiserver-authentication";
+        let published = environment.field(config_map, ".data.client-ca-file");
+        let new_ca = environment.shell("cat client-ca.crt").expect_ok();
+        assert!(published.lines().eq(new_ca.lines()), "{published}");
     });
 }
 

@@ -12,12 +12,15 @@ use kontiki_registry::admission::cluster_ip::DEFAULT_SERVICE_CIDR;
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json;
 use kontiki_registry::write_preconditions::WriteVerb;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::context::ControllerContext;
 use super::kubernetes_endpoints::{self, EndpointsObject, ServerAddresses, ServerProber};
-use super::{flow_control, legacy_agents, rbac, service_cidrs};
+use super::{flow_control, front_proxy, legacy_agents, rbac, service_cidrs};
+use crate::certificates::signer::certificate_to_pem;
 use crate::error::Result;
 use crate::request::options::server_write_options;
 use crate::request::user::server_user;
@@ -27,6 +30,7 @@ use crate::verbs::create::NewObject;
 use crate::verbs::update::Update;
 
 const SYSTEM_NAMESPACES: &[&str] = &["default", "kube-system", "kube-public", "kube-node-lease"];
+const TOKEN_TRACKING_CONFIG_MAP: &str = "kube-apiserver-legacy-service-account-token-tracking";
 const SYSTEM_PRIORITY_CLASSES: &[(&str, i64, &str)] = &[
     (
         "system-cluster-critical",
@@ -74,12 +78,20 @@ impl ServiceNetwork {
     }
 }
 
+/// Selects the objects that not every server creates.
+pub(crate) struct Options {
+    /// Adds what nodes and pods need, and kube-apiserver does not create.
+    pub(crate) is_cluster: bool,
+    /// Adds kube-apiserver's ConfigMaps, for a server that is no front proxy.
+    pub(crate) client_ca_pem: Option<Arc<[u8]>>,
+}
+
 /// Runs the controller once the cluster's Service addresses are known.
 pub(crate) async fn run(
     ctx: ControllerContext,
     advertise: Arc<ServerAddresses>,
     mut network: watch::Receiver<Option<ServiceNetwork>>,
-    is_standalone: bool,
+    options: Options,
 ) {
     let known = network.wait_for(Option::is_some).await.map(|n| n.clone());
     // The sender is dropped without a value only when the server stops.
@@ -88,7 +100,7 @@ pub(crate) async fn run(
             ctx,
             advertise,
             network,
-            is_standalone,
+            options,
         }
         .run()
         .await;
@@ -100,8 +112,7 @@ struct BootstrapController {
     ctx: ControllerContext,
     advertise: Arc<ServerAddresses>,
     network: ServiceNetwork,
-    /// Leaves out the objects that kube-apiserver does not create.
-    is_standalone: bool,
+    options: Options,
 }
 
 /// What a server remembers about the endpoints of the `kubernetes` Service while it leads.
@@ -178,12 +189,13 @@ impl BootstrapController {
         self.ensure_service_cidr().await?;
         self.ensure_namespaces().await?;
         rbac::ensure_default_roles(&self.ctx).await?;
-        if !self.is_standalone {
+        if self.options.is_cluster {
             for (plural, object) in legacy_agents::missing_objects(&self.ctx.storage).await? {
                 self.ensure_object((kontiki_registry::rbac::GROUP, plural), "", object)
                     .await?;
             }
         }
+        self.ensure_config_maps().await?;
         flow_control::ensure_defaults_and_status(&self.ctx).await?;
         self.ensure_system_objects().await?;
         match self.ensure_dns_service().await {
@@ -201,9 +213,27 @@ impl BootstrapController {
         }
     }
 
+    async fn ensure_config_maps(&self) -> Result<()> {
+        let Some(pem) = &self.options.client_ca_pem else {
+            return Ok(());
+        };
+        let ensure = |name: &str, data: &Value| {
+            let metadata = json!({"name": name, "namespace": "kube-system"});
+            let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
+            Box::pin(self.ensure_object(("", "configmaps"), "kube-system", object))
+        };
+        let now = self.ctx.env.now_rfc3339();
+        let since = json!({"since": now.split('T').next()});
+        ensure(TOKEN_TRACKING_CONFIG_MAP, &since).await?;
+        let data = json!({"client-ca-file": only_certificates(pem)});
+        let target = ensure(front_proxy::CONFIG_MAP_NAME, &data).await?;
+        let desired = json!({"data": data});
+        self.sync_fields(target, &["data"], desired).await
+    }
+
     /// Creates the cluster DNS Service. Every node answers DNS queries on its cluster IP.
     async fn ensure_dns_service(&self) -> Result<()> {
-        if self.is_standalone {
+        if !self.options.is_cluster {
             return Ok(());
         }
         self.ensure_object(("", "services"), "kube-system", self.dns_service())
@@ -286,7 +316,7 @@ impl BootstrapController {
             self.ensure_object(("scheduling.k8s.io", "priorityclasses"), "", object)
                 .await?;
         }
-        if !self.is_standalone {
+        if self.options.is_cluster {
             let resource = ("storage.k8s.io", "storageclasses");
             self.ensure_object(resource, "", default_storage_class())
                 .await?;
@@ -477,6 +507,12 @@ impl BootstrapController {
             },
         })
     }
+}
+
+/// The file of a CA may also hold its private key.
+fn only_certificates(pem: &[u8]) -> String {
+    let certificates = CertificateDer::pem_slice_iter(pem).flatten();
+    certificates.map(|der| certificate_to_pem(&der)).collect()
 }
 
 fn kubernetes_service_labels() -> Value {

@@ -17,7 +17,7 @@ use crate::verbs::create::NewObject;
 use crate::verbs::update::Update;
 
 /// The ConfigMap that extension API servers read at startup.
-const CONFIG_MAP_NAME: &str = "extension-apiserver-authentication";
+pub(super) const CONFIG_MAP_NAME: &str = "extension-apiserver-authentication";
 
 /// Delay before retrying a failed write. On a new cluster, `kube-system` may not exist yet.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

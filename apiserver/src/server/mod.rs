@@ -3,6 +3,7 @@
 //! - `config`, `security`: what the caller configures.
 //! - `handle`: starts the server and controls it at run time.
 //! - `parts`: builds every layer and connects them.
+//! - `scope`: whether the server is part of a cluster, or replaces kube-apiserver.
 //! - `tasks`: spawns the background tasks.
 //! - `listener`, `tls`: accept connections and drain them at shutdown.
 //! - `newcomers`: limits the connections on which nobody has authenticated.
@@ -20,6 +21,7 @@ pub(crate) mod local;
 mod newcomers;
 mod parts;
 mod router;
+pub(crate) mod scope;
 pub(crate) mod security;
 mod tasks;
 pub(crate) mod tls;

@@ -56,6 +56,8 @@ pub(super) struct Parts {
     pub(super) advertise: Arc<ServerAddresses>,
     pub(super) service_network: tokio::sync::watch::Receiver<Option<ServiceNetwork>>,
     pub(super) front_proxy: Option<Arc<FrontProxy>>,
+    /// The CA bundle that verified client certificates at startup.
+    pub(super) client_ca_pem: Arc<[u8]>,
     pub(super) encrypted_store: Arc<EncryptedStore>,
     pub(super) storage: Arc<Storage>,
     pub(super) egress: Arc<Egress>,
@@ -167,6 +169,7 @@ impl Parts {
             advertise: Arc::new(advertise.into()),
             service_network: config.service_network,
             front_proxy: front_proxy.map(Arc::new),
+            client_ca_pem: config.tls.client_ca_pem.into(),
             encrypted_store,
             storage,
             egress,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use rustls::SupportedCipherSuite;
 use tokio::sync::watch;
 
+use super::scope::Scope;
 use super::tls::{ServingTls, TlsConfig, serving_config};
 use crate::admission::settings::{AdmissionSettings, Plugins};
 use crate::audit::backend::{AuditBackend, AuditSettings};
@@ -48,9 +49,7 @@ pub struct SecuritySettings {
     pub kubelet_insecure_tls: bool,
     /// Restricts the cipher suites of TLS 1.2. An empty list leaves only TLS 1.3.
     pub tls12_suites: Option<Vec<SupportedCipherSuite>>,
-    /// Whether the server does only what kube-apiserver does. It then runs none of
-    /// kube-controller-manager's loops, and creates no default StorageClass or DNS Service.
-    pub is_standalone: bool,
+    pub scope: Scope,
 }
 
 /// The security components of one server, built from [`SecuritySettings`] after their files were
@@ -78,7 +77,7 @@ pub struct SecurityConfig {
     /// Whether the store is a copy of another cluster's. The server then skips admission webhooks,
     /// and connects to no address that the objects name, other than those of local nodes.
     pub is_sandbox: bool,
-    pub(super) is_standalone: bool,
+    pub(super) scope: Scope,
     pub(super) token_keys: Option<Arc<KeySet>>,
 }
 
@@ -92,7 +91,7 @@ impl SecurityConfig {
             reject_anonymous: settings.reject_anonymous,
             kubelet_insecure_tls: settings.kubelet_insecure_tls,
             tls12_suites: settings.tls12_suites,
-            is_standalone: settings.is_standalone,
+            scope: settings.scope,
             flow_controller: Arc::new(FlowController::new(settings.flow_control)),
             keyring: Arc::new(
                 Keyring::open(settings.encryption).map_err(setting_error("encryption at rest"))?,
@@ -130,7 +129,7 @@ impl SecurityConfig {
             let modes = Modes::open(authorization).await;
             config.authorizers = Arc::new(modes.map_err(setting_error("authorization"))?);
         }
-        if !settings.is_standalone {
+        if settings.scope.is_cluster() {
             let checked = config.authorizers.check_serves_nodes();
             checked.map_err(setting_error("authorization"))?;
         }

@@ -10,6 +10,7 @@ use kontiki_proto::supervisor::restart_on_panic;
 
 use super::health::checks::Health;
 use super::parts::Parts;
+use super::scope::Scope;
 use crate::controllers::api_services::ApiServiceController;
 use crate::controllers::csr::CsrController;
 use crate::controllers::token_secrets::TokenSecretController;
@@ -21,20 +22,6 @@ use crate::controllers::{
 use crate::history::recorder;
 use crate::storage::encryption::rotation;
 use crate::{audit, authn};
-
-/// The tasks that kube-apiserver does not have. Most belong to kube-controller-manager.
-const NOT_STANDALONE: [&str; 10] = [
-    "bootstrap-tokens",
-    "certificates",
-    "cluster-roles",
-    "pod-certificates",
-    "policy-types",
-    "service-cidrs",
-    "storage-migration",
-    "token-secrets",
-    "trust-bundle",
-    "webhook-probe",
-];
 
 /// Spawns the background tasks. One that panics is started again.
 pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
@@ -54,7 +41,6 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
     all_tasks(parts)
         .into_iter()
         .enumerate()
-        .filter(|(_, (name, _))| !(parts.security.is_standalone && NOT_STANDALONE.contains(name)))
         .map(spawn)
         .collect()
 }
@@ -84,12 +70,7 @@ fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         aggregator: parts.aggregator.clone(),
         egress: parts.egress.clone(),
     };
-    let bootstrap = bootstrap::run(
-        ctx(),
-        parts.advertise.clone(),
-        parts.service_network.clone(),
-        security.is_standalone,
-    );
+    let bootstrap = run_bootstrap(ctx(), parts);
     let token_secrets = TokenSecretController {
         ctx: ctx(),
         issuer: parts.issuer.clone(),
@@ -118,9 +99,9 @@ fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         ),
         (
             "cluster-roles",
-            rbac::run_cluster_role_aggregation(ctx()).boxed(),
+            in_cluster(parts, rbac::run_cluster_role_aggregation(ctx())),
         ),
-        ("certificates", csr.run().boxed()),
+        ("certificates", in_cluster(parts, csr.run())),
         (
             "fairness",
             flow_control::run_config_sync(ctx(), security.flow_controller.clone()).boxed(),
@@ -142,7 +123,7 @@ fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
                 .watch_file(env.clone())
                 .boxed(),
         ),
-        ("policy-types", policy_status::run(ctx()).boxed()),
+        ("policy-types", in_cluster(parts, policy_status::run(ctx()))),
         (
             "webhooks",
             admission_config::run(ctx(), admission, security.is_sandbox).boxed(),
@@ -152,20 +133,32 @@ fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
             "identity",
             front_proxy::run(ctx(), parts.front_proxy.clone()).boxed(),
         ),
-        ("bootstrap", bootstrap.boxed()),
+        ("bootstrap", bootstrap),
         ("service-addresses", ip_addresses::run(ctx()).boxed()),
-        ("token-secrets", token_secrets.run().boxed()),
+        ("token-secrets", in_cluster(parts, token_secrets.run())),
         (
             "cleanup",
             cleanup::run(ctx(), parts.authorizer.clone()).boxed(),
         ),
-        ("bootstrap-tokens", bootstrap_tokens::run(ctx()).boxed()),
-        ("service-cidrs", service_cidrs::run(ctx()).boxed()),
-        ("pod-certificates", pod_certificates::run(ctx()).boxed()),
-        ("trust-bundle", trust_bundle::run(ctx()).boxed()),
-        ("storage-migration", storage_migration::run(ctx()).boxed()),
+        (
+            "bootstrap-tokens",
+            in_cluster(parts, bootstrap_tokens::run(ctx())),
+        ),
+        (
+            "service-cidrs",
+            in_cluster(parts, service_cidrs::run(ctx())),
+        ),
+        (
+            "pod-certificates",
+            in_cluster(parts, pod_certificates::run(ctx())),
+        ),
+        ("trust-bundle", in_cluster(parts, trust_bundle::run(ctx()))),
+        (
+            "storage-migration",
+            in_cluster(parts, storage_migration::run(ctx())),
+        ),
         ("history", history.boxed()),
-        ("webhook-probe", webhook_probe.boxed()),
+        ("webhook-probe", in_cluster(parts, webhook_probe)),
         ("oidc-probe", oidc_probe.boxed()),
         (
             "authorizers",
@@ -173,6 +166,28 @@ fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         ),
         ("token-webhook-probe", token_probe.boxed()),
     ]
+}
+
+/// Marks a task that kube-apiserver does not have. Most belong to kube-controller-manager.
+fn in_cluster(
+    parts: &Parts,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> BoxFuture<'static, ()> {
+    if parts.security.scope.is_cluster() {
+        task.boxed()
+    } else {
+        std::future::ready(()).boxed()
+    }
+}
+
+fn run_bootstrap(ctx: ControllerContext, parts: &Parts) -> BoxFuture<'static, ()> {
+    let scope = parts.security.scope;
+    let options = bootstrap::Options {
+        is_cluster: scope.is_cluster(),
+        client_ca_pem: (scope != Scope::Member).then(|| parts.client_ca_pem.clone()),
+    };
+    let network = parts.service_network.clone();
+    bootstrap::run(ctx, parts.advertise.clone(), network, options).boxed()
 }
 
 /// Loads the caches that readiness depends on, and reloads them after the watch cache was reset by

@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Arg, ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{
     AdmissionSettings, AuditLogMode, AuditLogSettings, AuditSettings, AuditWebhookSettings,
-    FlowControlSettings, KeyNames, OidcSettings, SecurityConfig, SecuritySettings, SigningSettings,
-    TokenWebhookSettings,
+    FlowControlSettings, KeyNames, OidcSettings, Scope, SecurityConfig, SecuritySettings,
+    SigningSettings, TokenWebhookSettings,
 };
 use kontiki_base::format;
 use kontiki_machinery::duration_flags::{parse_days, parse_duration_or_nanos};
@@ -361,7 +361,7 @@ impl SecurityArgs {
         );
         let mut settings = self.settings(None)?;
         settings.admission.disabled = self.hardening.disabled_default_plugins();
-        settings.is_standalone = true;
+        settings.scope = Scope::ApiServerOnly;
         self.open(settings).await
     }
 
@@ -411,7 +411,7 @@ impl SecurityArgs {
             },
             audit: self.audit_settings()?,
             kubelet_insecure_tls: self.kubelet_insecure_tls,
-            is_standalone: false,
+            scope: Scope::Member,
             tls12_suites: self.hardening.tls12_suites()?,
             encryption: self.encryption_provider_config.clone(),
         })
