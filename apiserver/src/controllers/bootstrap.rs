@@ -6,6 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::try_join_all;
 use kontiki_base::{Code, local_storage};
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 use kontiki_registry::admission::cluster_ip::DEFAULT_SERVICE_CIDR;
@@ -185,9 +187,7 @@ impl BootstrapController {
         }
     }
 
-    async fn try_bootstrap(&self) -> Result<()> {
-        self.ensure_service_cidr().await?;
-        self.ensure_namespaces().await?;
+    async fn ensure_roles(&self) -> Result<()> {
         rbac::ensure_default_roles(&self.ctx).await?;
         if self.options.is_cluster {
             for (plural, object) in legacy_agents::missing_objects(&self.ctx.storage).await? {
@@ -195,9 +195,24 @@ impl BootstrapController {
                     .await?;
             }
         }
-        self.ensure_config_maps().await?;
-        flow_control::ensure_defaults_and_status(&self.ctx).await?;
-        self.ensure_system_objects().await?;
+        Ok(())
+    }
+
+    /// The health checks wait for the `kubernetes` Service, so what clients need comes before it.
+    async fn try_bootstrap(&self) -> Result<()> {
+        try_join_all([
+            self.ensure_service_cidr().boxed(),
+            self.ensure_namespaces().boxed(),
+        ])
+        .await?;
+        try_join_all([
+            self.ensure_roles().boxed(),
+            self.ensure_classes().boxed(),
+            self.ensure_config_maps().boxed(),
+            flow_control::ensure_defaults_and_status(&self.ctx).boxed(),
+        ])
+        .await?;
+        self.ensure_kubernetes_service().await?;
         match self.ensure_dns_service().await {
             // In a cluster created before `kube-dns` existed, another Service may have its cluster
             // IP. That must not block the rest of the bootstrap.
@@ -293,18 +308,16 @@ impl BootstrapController {
     }
 
     async fn ensure_namespaces(&self) -> Result<()> {
+        let mut writes = Vec::new();
         for name in SYSTEM_NAMESPACES {
             let object =
                 json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-            self.ensure_object(("", "namespaces"), "", object).await?;
+            writes.push(self.ensure_object(("", "namespaces"), "", object));
         }
-        Ok(())
+        try_join_all(writes).await.map(drop)
     }
 
-    /// Creates the system objects that are missing, except `kube-dns` and the RBAC and flow control
-    /// defaults.
-    async fn ensure_system_objects(&self) -> Result<()> {
-        self.ensure_namespaces().await?;
+    async fn ensure_classes(&self) -> Result<()> {
         for (name, value, description) in SYSTEM_PRIORITY_CLASSES {
             let object = json!({
                 "apiVersion": "scheduling.k8s.io/v1",
@@ -321,7 +334,19 @@ impl BootstrapController {
             self.ensure_object(resource, "", default_storage_class())
                 .await?;
         }
+        Ok(())
+    }
+
+    /// Creates the system objects that are missing, except `kube-dns`, the ConfigMaps, and the RBAC
+    /// and flow control defaults.
+    async fn ensure_system_objects(&self) -> Result<()> {
+        self.ensure_namespaces().await?;
+        self.ensure_classes().await?;
         self.ensure_service_cidr().await?;
+        self.ensure_kubernetes_service().await
+    }
+
+    async fn ensure_kubernetes_service(&self) -> Result<()> {
         self.ensure_object(("", "services"), "default", self.kubernetes_service())
             .await?;
         for desired in self.endpoints_objects(&self.advertise.get()) {

@@ -231,16 +231,10 @@ async fn missing_default_roles(ctx: &ControllerContext) -> Result<Vec<WriteOp<'s
             .find(|(kind, _)| *kind == default.kind)
             .map_or("", |(_, plural)| plural);
         let resource_type = ctx.storage.builtin_type(rbac::GROUP, "v1", plural);
-        let exists = ctx
-            .storage
-            .read_for_write(&Target::new(
-                &resource_type,
-                default.namespace,
-                default.name,
-            ))
-            .await?
-            .value
-            .is_some();
+        // If the cache is stale, the create fails and the caller tries again.
+        let cache = ctx.storage.ready_cache(rbac::GROUP, plural).await?;
+        let key = Target::new(&resource_type, default.namespace, default.name).key();
+        let exists = cache.get(&key).is_some() || cache.is_undecodable(&key);
         if !exists {
             let target = Target::new(&resource_type, default.namespace, "");
             missing.push(WriteOp::Create(NewObject {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::join_all;
 use kontiki_base::BoxFuture;
 use kontiki_base::env::Task;
 use kontiki_proto::supervisor::restart_on_panic;
@@ -193,12 +194,14 @@ fn run_bootstrap(ctx: ControllerContext, parts: &Parts) -> BoxFuture<'static, ()
 /// Loads the caches that readiness depends on, and reloads them after the watch cache was reset by
 /// a compaction.
 async fn preload_caches(ctx: ControllerContext, health: Arc<Health>) {
+    let resource_types = health.preloaded_types();
     loop {
-        for resource_type in health.preloaded_types() {
-            while ctx.storage.ensure_cache(&resource_type).await.is_none() {
-                ctx.env.sleep(Duration::from_millis(200)).await;
-            }
+        let mut loads = Vec::new();
+        for resource_type in &resource_types {
+            loads.push(ctx.storage.ensure_cache(resource_type));
         }
+        // A load that times out continues in the background.
+        join_all(loads).await;
         ctx.env.sleep(Duration::from_secs(1)).await;
     }
 }
