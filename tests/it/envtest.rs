@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
@@ -127,12 +128,17 @@ impl Environment {
             let is_healthy = self.shell("k get --raw /healthz").success;
             is_healthy.then_some(()).ok_or_else(|| server.log_tail())
         });
+        let _silent_client = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         test();
         server.signal(Signal::SIGTERM).unwrap();
         let status = until_ok("the API server exits", || {
             server.exit_status().unwrap().ok_or("it is running")
         });
-        assert!(status.success(), "{}", server.log_tail());
+        let log = server.log_tail();
+        assert!(
+            status.success() && !log.contains("shutdown timed out"),
+            "{log}"
+        );
     }
 
     fn field(&self, object: &str, path: &str) -> String {

@@ -119,6 +119,7 @@ pub(super) async fn accept_loop(
                     state.clone(),
                     chain.clone(),
                     graceful.watcher(),
+                    shutdown.clone(),
                 );
                 let serving = close.run_until_cancelled_owned(Box::pin(serving));
                 let task = async move {
@@ -187,6 +188,7 @@ async fn serve_connection(
     state: watch::Receiver<ListenerState>,
     chain: Arc<HandlerChain<Router>>,
     watcher: hyper_util::server::graceful::Watcher,
+    shutdown: Shutdown,
 ) {
     if let Err(error) = kontiki_proto::socket::tune(&socket) {
         tracing::debug!(%error, "cannot set the socket options that detect a dead peer");
@@ -196,6 +198,7 @@ async fn serve_connection(
     let handshake = tokio::select! {
         handshake = Box::pin(acceptor.accept(socket)) => handshake,
         () = env.sleep(TLS_HANDSHAKE_TIMEOUT) => return,
+        () = shutdown.wait() => return,
     };
     let stream = match handshake {
         // Boxed, because the stream is large and each layer below would hold a copy.
