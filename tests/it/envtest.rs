@@ -21,6 +21,12 @@ const FLAGS: &str = "--cert-dir=. --bind-address=127.0.0.1 --client-ca-file=clie
     --service-cluster-ip-range=10.0.0.0/24 --service-account-issuer=https://localhost/ \
     --service-account-key-file=sa-signer.crt --service-account-signing-key-file=sa-signer.key";
 
+/// What Kueue's suites append.
+const KUEUE_FLAGS: &str = "--v=2 --runtime-config=resource.k8s.io/v1beta2=true \
+    --feature-gates=DynamicResourceAllocation=true,DRAExtendedResource=true \
+    --feature-gates=DRAPartitionableDevices=true,MutatingAdmissionPolicy=true \
+    --enable-admission-plugins=MutatingAdmissionPolicy";
+
 const CREATE_CERTIFICATES: &str = r#"
 new() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout $1.key -out $1.crt "${@:2}"; }
 new apiserver -subj /CN=localhost -addext subjectAltName=IP:127.0.0.1
@@ -123,6 +129,10 @@ impl Environment {
     fn with_api_server(&self, controllers: &str, test: impl FnOnce()) {
         let mut command = self.api_server();
         command.env("KONTIKI_ENVTEST_CONTROLLERS", controllers);
+        self.while_serving(command, test);
+    }
+
+    fn while_serving(&self, mut command: Command, test: impl FnOnce()) {
         let mut server = Child::spawn(&mut command, self.dir.path().join("api.log")).unwrap();
         until_ok("the API server is healthy", || {
             let is_healthy = self.shell("k get --raw /healthz").success;
@@ -176,6 +186,37 @@ fn only_the_selected_controllers_run() {
     environment.with_api_server("garbage-collector,namespace", || {
         eventually("the pod is gone", || environment.names("pods").is_empty());
         assert_eq!(environment.names("replicasets,serviceaccounts"), "");
+    });
+}
+
+#[test]
+fn workloads_run_on_simulated_nodes() {
+    let Some(environment) = Environment::prepare() else {
+        return;
+    };
+    let _store = environment.start_store();
+    let mut command = environment.api_server();
+    command
+        .args(KUEUE_FLAGS.split(' '))
+        .env("KONTIKI_ENVTEST_CONTROLLERS", "all")
+        .env("KONTIKI_ENVTEST_NODES", "2");
+    environment.while_serving(command, || {
+        assert_eq!(environment.names("nodes"), "node/node-1\nnode/node-2\n");
+        let create = "k create deployment web --image=web; k create job once --image=job -- exit 0";
+        environment.shell(create).expect_ok();
+        for (object, path, expected) in [
+            ("deployment/web", ".status.readyReplicas", "1"),
+            ("job/once", ".status.succeeded", "1"),
+            ("clusterrole/admin", ".rules", "pods"),
+        ] {
+            eventually(object, || {
+                environment.field(object, path).contains(expected)
+            });
+        }
+        environment
+            .shell("k delete deployment/web job/once")
+            .expect_ok();
+        eventually("the pods are gone", || environment.names("pods").is_empty());
     });
 }
 
@@ -235,6 +276,7 @@ fn what_cannot_be_honored_is_refused_by_name() {
         ("--kubelet-insecure-tls=true", "--kubelet-insecure-tls"),
         ("--feature-gates=WatchList=false", "WatchList"),
         ("--runtime-config=batch/v1=false", "batch/v1"),
+        ("--nodes=2", "KONTIKI_ENVTEST_CONTROLLERS=all"),
         ("--controllers=garbage", "\"garbage\""),
         ("--etcd-servers=https://127.0.0.1:1", "https://127.0.0.1:1"),
     ] {

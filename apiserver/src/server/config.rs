@@ -78,7 +78,8 @@ pub type ExtraMetrics = Arc<dyn Fn(&mut String) + Send + Sync>;
 #[error("{0}")]
 pub struct CheckFailure(pub String);
 
-/// A `/readyz` check: its name, and the function that runs it.
+/// A `/readyz` check: its name, and the function that runs it. If the name starts with
+/// `poststarthook/`, the check is a step of the startup, for which `/healthz` waits too.
 pub type ExtraCheck = (
     &'static str,
     Arc<dyn Fn() -> Result<(), CheckFailure> + Send + Sync>,

@@ -28,11 +28,20 @@ pub(crate) fn with_local_server(config: ApiConfig, server: LocalServer) -> ApiCo
 }
 
 /// Returns a config that never uses the network, and acts as the API server's own user.
-pub(crate) fn as_server(server: &LocalConnector) -> ApiConfig {
-    let connection = Arc::new(server.connect_as_server());
+/// Its requests fail until the server has started.
+pub(crate) fn as_server(server: LocalServer) -> ApiConfig {
+    let connection = Arc::new(OnceLock::<LocalConnection>::new());
     let channel = Channel::new(tower::service_fn(move |request| {
         let connection = connection.clone();
-        async move { send_locally(&connection, request).await }
+        let server = server.clone();
+        async move {
+            let Some(server) = server.get() else {
+                let status = tonic::Status::unavailable("the API server is starting");
+                return Err(ChannelError::new(status));
+            };
+            let connection = connection.get_or_init(|| server.connect_as_server());
+            send_locally(connection, request).await
+        }
     }));
     ApiConfig::with_channels(vec![("https://localhost".into(), channel)])
 }

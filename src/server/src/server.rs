@@ -377,7 +377,7 @@ async fn publish_root_ca(mut clients: watch::Receiver<Arc<ClientConfig>>, caches
 
 /// Authorizes a caller to open a node session or relay heartbeats. Only the node itself and servers
 /// may.
-fn authorize_session(
+pub(crate) fn authorize_session(
     extensions: &tonic::Extensions,
     claimed: SessionCaller<'_>,
 ) -> Result<(), session::Denied> {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use kontiki_apiserver::{SecurityConfig, TlsConfig};
+use kontiki_apiserver::{Scope, SecurityConfig, TlsConfig};
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 use kontiki_registry::admission::node_port::NodePortRange;
 
@@ -14,9 +14,18 @@ use super::heading;
 use super::network::parse_cidr;
 use super::security::{SecurityArgs, with_standalone_help};
 use crate::host::files::read_file;
-use crate::pki::key_files::{read_private_key, read_public_keys};
+use crate::pki::key_files::{read_blocks, read_private_key, read_public_keys};
 
 pub const CONTROLLERS_VARIABLE: &str = "KONTIKI_ENVTEST_CONTROLLERS";
+pub const NODES_VARIABLE: &str = "KONTIKI_ENVTEST_NODES";
+
+/// The addresses of the simulated nodes are in one /24.
+const MAX_NODES: u8 = 250;
+
+fn parse_nodes(text: &str) -> Result<u8> {
+    let count = text.parse::<u8>().ok().filter(|count| *count <= MAX_NODES);
+    count.with_context(|| format!("{NODES_VARIABLE} must be a number from 0 to {MAX_NODES}"))
+}
 
 // envtest repeats a flag to which a suite has appended a value.
 #[derive(Debug, Args)]
@@ -26,9 +35,14 @@ pub struct KubeApiserverArgs {
     #[arg(long, value_name = "LIST", value_delimiter = ',', required = true)]
     pub etcd_servers: Vec<String>,
 
-    /// Controllers to run: garbage-collector, namespace [default: none]
+    /// Controllers to run: garbage-collector, namespace, or all, which includes the scheduler and
+    /// simulated nodes [default: none]
     #[arg(long, value_name = "LIST", value_delimiter = ',', env = CONTROLLERS_VARIABLE)]
     pub controllers: Vec<String>,
+
+    /// Number of simulated nodes with --controllers=all [default: 1]
+    #[arg(long, value_name = "N", env = NODES_VARIABLE, value_parser = parse_nodes)]
+    pub nodes: Option<u8>,
 
     /// GATE=BOOL pairs. Gates cannot be switched, so each pair must agree with Kontiki's behavior
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
@@ -140,25 +154,26 @@ impl KubeApiserverArgs {
         Ok(cidrs)
     }
 
+    /// Reads the TLS files. The certificate chain has no private key, so it can be published.
     pub fn load_tls(&self) -> Result<TlsConfig> {
-        let read = |given: &Option<PathBuf>, default: &str| match given {
-            Some(file) => read_file(file),
-            None => read_file(&self.cert_dir.join(default)),
+        let path = |given: &Option<PathBuf>, default: &str| {
+            given.clone().unwrap_or_else(|| self.cert_dir.join(default))
         };
+        let chain = read_blocks(&path(&self.tls_cert_file, "apiserver.crt"), "CERTIFICATE")?;
         Ok(TlsConfig {
-            cert_pem: read(&self.tls_cert_file, "apiserver.crt")?,
-            key_pem: read(&self.tls_private_key_file, "apiserver.key")?,
+            cert_pem: pem::encode_many(&chain).into_bytes(),
+            key_pem: read_file(&path(&self.tls_private_key_file, "apiserver.key"))?,
             client_ca_pem: read_file(&self.client_ca_file)?,
         })
     }
 
     /// Reads and validates the files of authentication, authorization, admission and auditing.
-    pub async fn load_security(&self) -> Result<SecurityConfig> {
+    pub async fn load_security(&self, scope: Scope) -> Result<SecurityConfig> {
         ensure!(
             self.allow_privileged != Some(false),
             "--allow-privileged=false is not supported: use Pod Security admission instead"
         );
-        let mut security = self.security.load_standalone().await?;
+        let mut security = self.security.load_standalone(scope).await?;
         let mut public_keys = Vec::new();
         for file in &self.service_account_key_file {
             public_keys.extend(read_public_keys(file)?);

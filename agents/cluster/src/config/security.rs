@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Arg, ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{
     AdmissionSettings, AuditLogMode, AuditLogSettings, AuditSettings, AuditWebhookSettings,
-    FlowControlSettings, KeyNames, OidcSettings, Scope, SecurityConfig, SecuritySettings,
-    SigningSettings, TokenWebhookSettings,
+    AuthorizationSettings, FlowControlSettings, KeyNames, OidcSettings, Scope, SecurityConfig,
+    SecuritySettings, SigningSettings, TokenWebhookSettings,
 };
 use kontiki_base::format;
 use kontiki_machinery::duration_flags::{parse_days, parse_duration_or_nanos};
@@ -349,11 +349,11 @@ impl SecurityArgs {
         self.open(self.settings(signing)?).await
     }
 
-    /// Like [`Self::load`], for an API server that runs without the rest of a control plane.
-    pub(super) async fn load_standalone(&self) -> Result<SecurityConfig> {
+    /// Like [`Self::load`], for an API server that replaces kube-apiserver.
+    pub(super) async fn load_standalone(&self, scope: Scope) -> Result<SecurityConfig> {
         ensure!(
             self.cluster_signing_cert_file.is_none(),
-            "--cluster-signing-cert-file is not supported here: no controller signs certificates"
+            "--cluster-signing-cert-file is not supported here: kube-apiserver has no such flag"
         );
         ensure!(
             !self.kubelet_insecure_tls,
@@ -361,7 +361,14 @@ impl SecurityArgs {
         );
         let mut settings = self.settings(None)?;
         settings.admission.disabled = self.hardening.disabled_default_plugins();
-        settings.scope = Scope::ApiServerOnly;
+        settings.scope = scope;
+        // envtest passes only RBAC, which gives nodes no permissions.
+        if let Some(AuthorizationSettings::Modes(modes, _)) = &mut settings.authorization
+            && scope.is_cluster()
+            && !modes.iter().any(|mode| mode.trim() == "Node")
+        {
+            modes.insert(0, "Node".into());
+        }
         self.open(settings).await
     }
 

@@ -96,10 +96,11 @@ impl Health {
             !self.shutdown.has_begun()
         }));
         for (name, check) in &self.extra_checks {
+            let is_startup_step = name.starts_with("poststarthook/");
             checks.push(Check {
                 name,
                 alias: None,
-                endpoints: READYZ,
+                endpoints: if is_startup_step { ENDPOINTS } else { READYZ },
                 run: Box::new(move || check()),
             });
         }
