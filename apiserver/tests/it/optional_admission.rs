@@ -261,6 +261,13 @@ async fn disabled_default_plugins_neither_change_nor_reject_objects() {
     let spec = json!({"hostPID": true, "priorityClassName": "a", "runtimeClassName": "a"});
     let created = create("pods", pod(spec)).await;
     assert!(created["spec"]["tolerations"].is_null(), "{created}");
+    let tolerations = json!([{"key": "a", "operator": "Exists"}]);
+    let created = create("pods", pod(json!({"tolerations": tolerations}))).await;
+    let name = created["metadata"]["name"].as_str().unwrap();
+    let (_, updated) = server
+        .put(&format!("{DEFAULT}/pods/{name}"), &created)
+        .await;
+    assert_eq!(updated["spec"]["tolerations"], tolerations, "{updated}");
     server
         .must_create("/api/v1/namespaces/missing/pods", pod(json!({})))
         .await;

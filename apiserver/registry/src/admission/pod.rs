@@ -53,7 +53,7 @@ pub fn admit_create(
         admit_runtime_class(req, pod, related.runtime_class)?;
     }
     if runs(DefaultPlugin::DefaultTolerationSeconds) {
-        add_default_tolerations(pod);
+        add_default_tolerations(pod, None);
     }
     if let Some(node) = related.node
         && runs(DefaultPlugin::PodTopologyLabels)

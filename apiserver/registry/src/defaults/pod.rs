@@ -341,9 +341,9 @@ pub fn round_resource_list(list: Option<&mut Value>) {
 const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 
 /// Adds five-minute tolerations for the not-ready and unreachable taints, unless the pod already
-/// tolerates them (the `DefaultTolerationSeconds` admission plugin). Also runs on update, so that a
-/// pod whose tolerations were replaced gets them back.
-pub fn add_default_tolerations(pod: &mut Value) {
+/// tolerates them (the `DefaultTolerationSeconds` admission plugin). In an update of `old`, it only
+/// restores what that tolerated, because the plugin may be disabled.
+pub fn add_default_tolerations(pod: &mut Value, old: Option<&Value>) {
     for key in [
         "node.kubernetes.io/not-ready",
         "node.kubernetes.io/unreachable",
@@ -354,7 +354,9 @@ pub fn add_default_tolerations(pod: &mut Value) {
             (toleration_key == key || toleration_key.is_empty())
                 && (effect == "NoExecute" || effect.is_empty())
         };
-        if !list_at(pod, &["spec", "tolerations"]).iter().any(tolerates) {
+        let is_tolerated_by =
+            |pod: &Value| list_at(pod, &["spec", "tolerations"]).iter().any(tolerates);
+        if !is_tolerated_by(&*pod) && old.is_none_or(is_tolerated_by) {
             let toleration = json!({
                 "key": key,
                 "operator": "Exists",

@@ -166,9 +166,7 @@ fn prepare_update(pod: &mut Value, old: &Value) {
             copy_at(pod, old, &["spec", field]);
         }
     }
-    if !list_at(old, &["spec", "tolerations"]).is_empty() {
-        defaults::pod::add_default_tolerations(pod);
-    }
+    defaults::pod::add_default_tolerations(pod, Some(old));
     preserve_qos_class(pod, old);
 }
 
