@@ -100,15 +100,6 @@ impl ClientConfig {
             host_port: host_port.into(),
         })
     }
-
-    /// Returns the request URL as shown in error messages, including the `timeout` parameter that
-    /// is sent to the server.
-    pub fn url(&self, timeout_seconds: u64) -> String {
-        format!(
-            "https://{}{}?timeout={timeout_seconds}s",
-            self.host_port, self.path
-        )
-    }
 }
 
 #[cfg(test)]
@@ -136,8 +127,12 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            (service.url(5).as_str(), service.ca_bundle.as_slice()),
-            ("https://s.n.svc:443/p?timeout=5s", b"x".as_slice())
+            (
+                service.host_port.as_str(),
+                service.path.as_str(),
+                service.ca_bundle.as_slice()
+            ),
+            ("s.n.svc:443", "/p", b"x".as_slice())
         );
         assert!(ClientConfig::parse(&json!({"url": "https://a", "caBundle": "%"})).is_err());
     }
