@@ -424,6 +424,7 @@ impl Injector<'_> {
         let lease = ClientLease {
             user: target.user_name(namespace),
             fault: Some(self.entry.fault.clone()),
+            revision: None,
             verbs: target.verbs.clone(),
             resources: target.resources.clone(),
             skip: target.skip,

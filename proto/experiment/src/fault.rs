@@ -360,6 +360,11 @@ impl Fault {
         }
     }
 
+    /// Returns whether the fault hits a write after it has succeeded.
+    pub fn follows_write(&self) -> bool {
+        matches!(self, Self::LostResponse {} | Self::ClientKill {})
+    }
+
     /// Returns whether the fault acts on running watches, and not on new requests.
     pub fn is_watch_fault(&self) -> bool {
         matches!(

@@ -92,6 +92,10 @@ pub struct ClientLease {
     pub user: String,
     /// Without a fault, the server records the requests.
     pub fault: Option<Fault>,
+    /// For `stale-list`: the revision from which lists are served. By default, the store's revision
+    /// when the lease is created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<i64>,
     /// The remaining fields are those of [`crate::target::ClientTarget`].
     pub verbs: Vec<String>,
     pub resources: Vec<String>,
@@ -122,11 +126,24 @@ pub struct Call {
     pub name: String,
     /// Whether this is a list that accepts any resource version.
     pub accepts_stale: bool,
+    /// Whether this is a watch with `sendInitialEvents=true`, which replaces a list.
+    #[serde(skip_serializing_if = "is_default")]
+    pub streams_list: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_dry_run: bool,
+    /// The store's revision just before a write was executed. It is 0 for a read, and for a write
+    /// that a fault has rejected.
+    #[serde(skip_serializing_if = "is_default")]
+    pub revision: i64,
     /// The status code of the response, even if a fault has kept it from the client.
     pub code: u32,
     /// The fault that hit the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// Formats a resource as in [`Call::resource`].
@@ -142,6 +159,12 @@ pub fn resource_name(plural: &str, group: &str, subresource: &str) -> String {
 }
 
 impl ClientLease {
+    /// Like [`Self::selects`], but a streamed list is both a watch and a list.
+    pub fn selects_call(&self, call: &Call) -> bool {
+        self.selects(&call.verb, &call.resource)
+            || (call.streams_list && self.selects("list", &call.resource))
+    }
+
     /// Returns whether a request is among those that the lease selects.
     pub fn selects(&self, verb: &str, resource: &str) -> bool {
         let (name, subresource) = resource.split_once('/').unwrap_or((resource, ""));
