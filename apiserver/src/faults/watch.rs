@@ -9,7 +9,7 @@ use kontiki_experiment::lease::resource_name;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
-use super::leases::FaultLeases;
+use super::leases::{FaultLeases, Hit};
 
 tokio::task_local! {
     /// The leases, and the user of the watch request that is being served.
@@ -48,7 +48,7 @@ impl WatchFaults {
     }
 
     /// Completes when a fault ends the watch. Cancelling it loses nothing.
-    pub(crate) async fn interruption(&self) -> Fault {
+    pub(crate) async fn interruption(&self) -> Hit {
         let mut changes = self.leases.changes.subscribe();
         loop {
             let seen = self.seen_generation.load(Ordering::Relaxed);
@@ -58,11 +58,11 @@ impl WatchFaults {
                 generation > seen
                     && matches!(fault, Fault::WatchCut {} | Fault::WatchExpired { .. })
             };
-            if let Some(fault) = self
+            if let Some(hit) = self
                 .leases
                 .hit_watch(&self.user, &self.resource, is_new_ending)
             {
-                return fault;
+                return hit;
             }
             // The sender lives as long as `self`.
             drop(changes.changed().await);
@@ -70,11 +70,13 @@ impl WatchFaults {
     }
 
     /// Returns the error with which an interrupted watch ends, if any.
-    pub(crate) async fn final_error(&self, interruption: Fault) -> Option<Status> {
-        let Fault::WatchExpired { after } = interruption else {
+    pub(crate) async fn final_error(&self, interruption: Hit) -> Option<Status> {
+        let Fault::WatchExpired { after } = interruption.fault else {
             return None;
         };
-        self.leases.env.sleep(after.0).await;
+        self.leases
+            .hold(interruption.lease.as_deref(), after.0)
+            .await;
         Some(Status::expired(
             "too old resource version (injected by a chaos experiment)",
         ))
@@ -83,10 +85,10 @@ impl WatchFaults {
     /// Delays the delivery of events if the watch lags.
     pub(crate) async fn lag(&self) {
         let is_lag = |fault: &Fault, _| matches!(fault, Fault::WatchLag { .. });
-        if let Some(Fault::WatchLag { by }) =
-            self.leases.hit_watch(&self.user, &self.resource, is_lag)
+        if let Some(hit) = self.leases.hit_watch(&self.user, &self.resource, is_lag)
+            && let Fault::WatchLag { by } = hit.fault
         {
-            self.leases.env.sleep(by.0).await;
+            self.leases.hold(hit.lease.as_deref(), by.0).await;
         }
     }
 }

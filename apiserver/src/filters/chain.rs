@@ -17,7 +17,6 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use futures::FutureExt as _;
-use futures::future::OptionFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use kontiki_base::Code;
 use kontiki_base::env::Env;
@@ -28,6 +27,7 @@ use kontiki_registry::status::{Details, Status};
 use tracing::Instrument as _;
 
 use super::audit::AuditRecorder;
+use super::body_summary::BodySummary;
 use super::faults::{self, Injection};
 use super::flow_control::work_estimator::{FlowControlFilter, FlowPermit, is_health_probe};
 use super::grpc_gzip;
@@ -318,43 +318,60 @@ impl<H: Handler> HandlerChain<H> {
             Ok(actions) => actions,
             Err(status) => return reject(&info, &status),
         };
-        let Some(mut call) = faults::to_call(&info, &actions) else {
+        let Some(call) = faults::to_call(&info, &actions) else {
             return self.with_flow_control(identified, info, request).await;
         };
-        let prepared = async {
-            let injection = Injection::begin(leases, &user, &mut call).await?;
-            injection.apply(&*self.env, &mut info).await?;
-            if let Some(action) = actions.first().filter(|_| injection.wants_conflict()) {
-                // The client must not get an object rewritten that it may not write.
-                let authorized = self
-                    .authorizer
-                    .check_access(
-                        &user,
-                        &action.verb,
-                        action.target(),
-                        AccessDetails::of(&info),
-                    )
-                    .await;
-                if authorized.is_ok() {
-                    faults::rewrite_object(&self.storage, &action.path).await?;
-                }
-            }
-            Ok(injection)
-        };
-        let (response, injection) = match prepared.await {
-            Ok(injection) => {
+        let mut injection = Injection::new(leases, &user, call);
+        let prepared = self
+            .inject_before_execution(&mut injection, &user, &actions[0], &mut info, &mut request)
+            .await;
+        let response = match prepared {
+            Ok(()) => {
                 let served = self.with_flow_control(identified, info, request);
-                let served =
-                    crate::faults::watch::scope(Arc::clone(leases), user.name.clone(), served);
-                (served.await, Some(injection))
+                crate::faults::watch::scope(Arc::clone(leases), user.name.clone(), served).await
             }
-            Err(status) => (reject_in(front_end, &status), None),
+            Err(status) => reject_in(front_end, &status),
         };
-        leases.record(&user, &call, response_code(front_end, &response));
-        match OptionFuture::from(injection.map(Injection::finish)).await {
-            Some(Err(status)) => reject_in(front_end, &status),
-            _ => response,
+        let code = response_code(front_end, &response);
+        let has_succeeded = if front_end == "grpc" {
+            code == 0
+        } else {
+            code < 300
+        };
+        match injection.finish(code, has_succeeded).await {
+            Ok(()) => response,
+            Err(status) => reject_in(front_end, &status),
         }
+    }
+
+    /// Fails if the request must not be executed.
+    async fn inject_before_execution(
+        &self,
+        injection: &mut Injection<'_>,
+        user: &User,
+        action: &RequestAttributes,
+        info: &mut RequestInfo,
+        request: &mut Request<Body>,
+    ) -> Result<()> {
+        let body = if info.front_end == "rest" && injection.needs_body() {
+            self.with_read_timeout(Box::pin(BodySummary::peek(request)))
+                .await?
+        } else {
+            BodySummary::default()
+        };
+        injection.begin(info, &body).await?;
+        injection.apply(&*self.env, info).await?;
+        if injection.wants_conflict() {
+            // The client must not get an object rewritten that it may not write.
+            let authorized = self
+                .authorizer
+                .check_access(user, &action.verb, action.target(), AccessDetails::of(info))
+                .await;
+            if authorized.is_ok() {
+                faults::rewrite_object(&self.storage, &action.path).await?;
+            }
+        }
+        injection.record_revision(&self.storage).await
     }
 
     /// Runs flow control, and then the rest of the chain.

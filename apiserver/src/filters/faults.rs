@@ -6,17 +6,20 @@ use http::{Method, Request, Response};
 use kontiki_base::env::Env;
 use kontiki_base::kv::{Compare, CompareOp, CompareTarget, Op, PutReq, Txn};
 use kontiki_base::{Code, KeyRange, Revision};
-use kontiki_experiment::fault::Fault;
+use kontiki_experiment::fault::{Fault, is_write};
 use kontiki_experiment::lease::{Call, LEASES_PATH, resource_name};
 use kontiki_registry::authz::User;
 use kontiki_registry::status::Status;
 use serde_json::json;
+use tokio::sync::OwnedSemaphorePermit;
 
+use super::body_summary::BodySummary;
 use crate::error::Result;
 use crate::faults::leases::{FaultLeases, Hit};
 use crate::request::attributes::RequestAttributes;
 use crate::request::body;
 use crate::request::path::Path;
+use crate::request::query::invalid_list_options;
 use crate::request::request_info::RequestInfo;
 use crate::response::basic::respond;
 use crate::storage::{Storage, Target};
@@ -72,6 +75,8 @@ pub(super) fn to_call(info: &RequestInfo, actions: &[RequestAttributes]) -> Opti
         accepts_stale: action.verb == "list"
             && info.query.get("resourceVersion") == "0"
             && info.query.get("continue").is_empty(),
+        streams_list: action.verb == "watch" && info.query.flag("sendInitialEvents"),
+        is_dry_run: !info.query.get("dryRun").is_empty() || action.options.is_dry_run(),
         ..Call::default()
     })
 }
@@ -89,6 +94,14 @@ fn injected_error(code: u16) -> Status {
         ),
         _ => Status::internal(MARKER),
     }
+}
+
+/// The response of a server without the WatchList feature. client-go then sends a list.
+fn streamed_list_error() -> Status {
+    let detail = format!("this server does not stream lists; send a list instead {MARKER}");
+    invalid_list_options("sendInitialEvents", |errors, path| {
+        errors.forbidden(path, detail)
+    })
 }
 
 /// Gives an object a new resourceVersion, as another client's write would. This causes a real
@@ -129,23 +142,49 @@ pub(super) async fn rewrite_object(storage: &Storage, path: &Path) -> Result<()>
 pub(super) struct Injection<'a> {
     leases: &'a FaultLeases,
     user: &'a User,
+    call: Call,
     hits: Vec<Hit>,
+    write_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<'a> Injection<'a> {
-    /// Finds the faults that hit a request, and notes the first one in `call`. Fails if the client
-    /// is about to be killed.
-    pub(super) async fn begin(
-        leases: &'a FaultLeases,
-        user: &'a User,
-        call: &mut Call,
-    ) -> Result<Self> {
-        if leases.wait_for_kill(user).await {
+    pub(super) fn new(leases: &'a FaultLeases, user: &'a User, call: Call) -> Self {
+        Self {
+            leases,
+            user,
+            call,
+            hits: Vec::new(),
+            write_permit: None,
+        }
+    }
+
+    pub(super) fn needs_body(&self) -> bool {
+        self.call.verb.starts_with("delete")
+    }
+
+    /// Finds the faults that precede the execution. Fails if the request is not executed.
+    pub(super) async fn begin(&mut self, info: &RequestInfo, body: &BodySummary) -> Result<()> {
+        self.call.is_dry_run |= body.is_dry_run;
+        self.check_not_killed().await?;
+        // Such a list must be consistent, unlike the one to which the client falls back.
+        let stale_list = Fault::StaleList {};
+        if self.call.streams_list
+            && info.query.get("resourceVersion").is_empty()
+            && self.leases.is_armed(self.user, &stale_list, &self.call)
+        {
+            self.call.fault = Some(stale_list.name().to_owned());
+            return Err(streamed_list_error());
+        }
+        self.hits = self.leases.hit_request(self.user, &self.call);
+        self.call.fault = self.hits.first().map(|hit| hit.fault.name().to_owned());
+        Ok(())
+    }
+
+    async fn check_not_killed(&self) -> Result<()> {
+        if self.leases.wait_for_kill(self.user).await {
             return Err(injected_error(503));
         }
-        let hits = leases.hit_request(user, call);
-        call.fault = hits.first().map(|hit| hit.fault.name().to_owned());
-        Ok(Self { leases, user, hits })
+        Ok(())
     }
 
     /// Returns whether the request's object must be rewritten before the request is executed.
@@ -154,41 +193,60 @@ impl<'a> Injection<'a> {
     }
 
     /// Applies the faults that precede the execution of a request. Fails if it is not executed.
-    pub(super) async fn apply(&self, env: &dyn Env, info: &mut RequestInfo) -> Result<()> {
-        let is_kill = self
-            .hits
-            .iter()
-            .any(|hit| hit.fault == Fault::ClientKill {});
+    pub(super) async fn apply(&mut self, env: &dyn Env, info: &mut RequestInfo) -> Result<()> {
         for hit in &self.hits {
             match hit.fault {
                 CONFLICT => {}
                 Fault::ApiDelay { by } => env.sleep(by.0).await,
-                Fault::ApiError { code } if !is_kill => return Err(injected_error(code)),
+                Fault::ApiError { code } => return Err(injected_error(code)),
                 Fault::StaleList {} => {
                     info.query
                         .set("resourceVersion", hit.revision.to_resource_version());
                     info.query.set("resourceVersionMatch", "Exact".to_owned());
+                    // A list with `resourceVersion=0` is never paginated.
+                    info.query.set("limit", String::new());
                 }
                 _ => {}
             }
         }
+        self.write_permit = self
+            .leases
+            .acquire_write_permit(self.user, &self.call)
+            .await;
+        self.check_not_killed().await
+    }
+
+    /// Reads [`Call::revision`] from the store, because the watch cache sends events before it
+    /// advances its own revision.
+    pub(super) async fn record_revision(&mut self, storage: &Storage) -> Result<()> {
+        if is_write(&self.call.verb) && self.leases.is_recorded(self.user) {
+            self.call.revision = storage.quorum_revision().await?.get();
+        }
         Ok(())
     }
 
-    /// Applies the faults that follow the execution. Fails if the client must not get the response.
-    pub(super) async fn finish(self) -> Result<()> {
-        let mut result = Ok(());
-        for hit in self.hits {
-            match hit.fault {
-                Fault::LostResponse {} => {}
-                Fault::ClientKill {} => {
-                    self.leases.request_kill(&hit.lease);
-                    self.leases.wait_for_kill(self.user).await;
-                }
-                _ => continue,
-            }
-            result = Err(injected_error(504));
+    /// Records the request, and applies the faults that follow a successful write. Fails if the
+    /// client must not get the response.
+    pub(super) async fn finish(mut self, code: u32, has_succeeded: bool) -> Result<()> {
+        let mut hits = Vec::new();
+        if has_succeeded && !self.call.is_dry_run {
+            hits = self.leases.hit_response(self.user, &self.call);
         }
-        result
+        if let Some(hit) = hits.first() {
+            self.call.fault = Some(hit.fault.name().to_owned());
+        }
+        self.call.code = code;
+        self.leases.record(self.user, &self.call);
+        drop(self.write_permit.take());
+        if hits.is_empty() {
+            return Ok(());
+        }
+        for hit in hits {
+            if let (Fault::ClientKill {}, Some(id)) = (hit.fault, hit.lease) {
+                self.leases.request_kill(&id);
+            }
+        }
+        self.leases.wait_for_kill(self.user).await;
+        Err(injected_error(504))
     }
 }

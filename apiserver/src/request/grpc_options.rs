@@ -45,6 +45,10 @@ impl CallOptions {
         self.0.is_empty()
     }
 
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.0.contains_key("dryRun")
+    }
+
     /// Adds those write options that are not set yet.
     pub(super) fn with_write(self, options: Option<&api::WriteOptions>) -> Self {
         /// No valid value is longer. A transaction's options are copied for each of its writes.

@@ -319,7 +319,7 @@ pub(crate) fn default_field_manager(user_agent: &str) -> String {
         .collect()
 }
 
-fn invalid_list_options(field: &str, add: impl FnOnce(&mut Errors, &Path)) -> Status {
+pub(crate) fn invalid_list_options(field: &str, add: impl FnOnce(&mut Errors, &Path)) -> Status {
     let mut errors = Errors::default();
     add(&mut errors, &Path::new(field));
     Status::invalid_kind("meta.k8s.io", "ListOptions", "", &errors)

@@ -201,7 +201,7 @@ impl Parts {
             faults: self
                 .security
                 .enable_experiments
-                .then(|| Arc::new(FaultLeases::new(self.env.clone()))),
+                .then(|| Arc::new(FaultLeases::new(self.env.clone(), self.shutdown.clone()))),
             flow_control: FlowControlFilter {
                 env: self.env.clone(),
                 storage: self.storage.clone(),

@@ -3,18 +3,18 @@
 //! Each selection has an ordinary [`Watch`], and a revision up to which that watch has been read.
 //! An event is delivered when all watches have been read up to its revision.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{FutureExt as _, select_all};
+use futures::future::{FutureExt as _, join_all, select_all};
 use kontiki_base::Revision;
 use kontiki_base::env::MonoTime;
-use kontiki_registry::status::Status;
 
 use super::state::Verbs;
 use super::watch::{BOOKMARK_INTERVAL, Progress, Watch, WatchItem};
 use crate::error::Result;
+use crate::faults::leases::Hit;
 use crate::faults::watch::WatchFaults;
 use crate::request::options::{WatchRequest, WatchStart};
 use crate::storage::list::Selection;
@@ -113,17 +113,28 @@ impl MergedWatch {
         if faults.is_empty() {
             return self.next_batch().await.transpose();
         }
-        let batch = tokio::select! {
+        let (hit, index) = tokio::select! {
             biased;
-            error = interruption(&faults) => return error.map(Err),
-            batch = self.next_batch() => batch.transpose(),
+            interrupted = interruption(&faults) => interrupted,
+            batch = self.next_with_lag(&faults) => return batch.transpose(),
         };
-        if let Some(Ok(items)) = &batch
-            && let Some((index, _)) = items.first()
-        {
-            faults[*index].lag().await;
+        faults[index].final_error(hit).await.map(Err)
+    }
+
+    async fn next_with_lag(
+        &mut self,
+        faults: &[Arc<WatchFaults>],
+    ) -> Result<Option<Vec<MergedItem>>> {
+        let batch = self.next_batch().await?;
+        let mut sources = BTreeSet::new();
+        for (index, item) in batch.iter().flatten() {
+            if !item.is_initial() {
+                sources.insert(*index);
+            }
         }
-        batch
+        let lags: Vec<_> = sources.into_iter().map(|i| faults[i].lag()).collect();
+        join_all(lags).await;
+        Ok(batch)
     }
 
     async fn next_batch(&mut self) -> Result<Option<Vec<MergedItem>>> {
@@ -193,10 +204,9 @@ impl MergedWatch {
     }
 }
 
-/// Completes when a chaos experiment ends one of the watches, with the error for the client, if
-/// any.
-async fn interruption(faults: &[Arc<WatchFaults>]) -> Option<Status> {
+/// Completes when a fault ends one of the watches, with the index of that watch.
+async fn interruption(faults: &[Arc<WatchFaults>]) -> (Hit, usize) {
     let waiting = faults.iter().map(|faults| faults.interruption().boxed());
-    let (fault, index, _) = select_all(waiting).await;
-    faults[index].final_error(fault).await
+    let (hit, index, _) = select_all(waiting).await;
+    (hit, index)
 }

@@ -52,6 +52,11 @@ pub(crate) enum WatchItem {
 }
 
 impl WatchItem {
+    /// Returns whether the event is part of the list with which a watch can start.
+    pub(super) fn is_initial(&self) -> bool {
+        matches!(self, Self::Initial(_) | Self::Bookmark(_, true))
+    }
+
     /// Returns how much memory it takes to send the event. See [`bytes_to_serve`].
     pub(crate) fn bytes_to_serve(&self, resource_type: &ResourceType, is_rendered: bool) -> usize {
         let object = match self {
@@ -274,13 +279,18 @@ impl Watch {
                 self.initial_events_end = None;
                 faults.final_error(interruption).await.map(Err)
             }
-            batch = self.next_batch() => {
-                if matches!(batch, Some(Ok(_))) {
-                    faults.lag().await;
-                }
-                batch
-            }
+            batch = self.next_with_lag(faults) => batch,
         }
+    }
+
+    async fn next_with_lag(&mut self, faults: &WatchFaults) -> Option<Result<Vec<WatchItem>>> {
+        let batch = self.next_batch().await;
+        if let Some(Ok(items)) = &batch
+            && !items.iter().all(WatchItem::is_initial)
+        {
+            faults.lag().await;
+        }
+        batch
     }
 
     async fn next_batch(&mut self) -> Option<Result<Vec<WatchItem>>> {

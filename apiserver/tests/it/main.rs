@@ -30,6 +30,7 @@ mod deny_all;
 mod dependencies;
 mod encodings;
 mod encryption;
+mod fault_leases;
 mod field_managers;
 mod flow_control;
 mod generated_names;

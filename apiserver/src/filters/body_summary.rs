@@ -1,0 +1,49 @@
+//! Reads what faults depend on from the body of a REST write, before its handler does.
+
+use axum::body::{Body, HttpBody as _};
+use http::Request;
+use kontiki_registry::protobuf;
+use serde_json::Value;
+
+use super::memory::STREAM_WINDOW_BYTES;
+use crate::error::Result;
+use crate::memory;
+use crate::request::body;
+use crate::request::negotiate::MediaType;
+
+#[derive(Default)]
+pub(super) struct BodySummary {
+    /// client-go sends the options of a delete in its body.
+    pub(super) is_dry_run: bool,
+}
+
+impl BodySummary {
+    /// Leaves the body in the request. The summary is empty if the body's length is unknown, or
+    /// exceeds the memory that the request has reserved for it.
+    pub(super) async fn peek(request: &mut Request<Body>) -> Result<Self> {
+        let length = request.body().size_hint().upper().unwrap_or(0);
+        if length == 0 || length > u64::from(STREAM_WINDOW_BYTES) {
+            return Ok(Self::default());
+        }
+        memory::scoped(Self::read(request)).await
+    }
+
+    async fn read(request: &mut Request<Body>) -> Result<Self> {
+        let bytes = body::read(std::mem::take(request.body_mut())).await?;
+        *request.body_mut() = Body::from(bytes.clone());
+        let media = match bytes.first() {
+            Some(b'{' | b'[') => MediaType::Json,
+            _ if protobuf::is_enveloped(&bytes) => MediaType::Protobuf,
+            _ => MediaType::Yaml,
+        };
+        // The handler reports a malformed body.
+        let value = body::decode_value(media, &bytes, "").await;
+        Ok(Self::of(&value.unwrap_or_default()))
+    }
+
+    fn of(body: &Value) -> Self {
+        Self {
+            is_dry_run: body["dryRun"][0] == "All",
+        }
+    }
+}
