@@ -14,7 +14,7 @@
 //! - `history`: records and reads the object history.
 //! - `verbs`: get, list, watch, create, update, patch, delete and transact.
 //! - `admission`: the admission chain, without whose approval no write can be committed.
-//! - `faults`: the API faults of chaos experiments.
+//! - `faults`: the API faults of chaos experiments and of test suites.
 //! - `extensions`: CRDs and aggregated APIs.
 //! - `authn`, `authz`: authentication and authorization.
 //! - `response`: HTTP and gRPC responses, and their compression.
@@ -70,6 +70,7 @@ pub use controllers::bootstrap::ServiceNetwork;
 pub use egress::remote::{RemoteSettings, RemoteSettingsLoader};
 pub use egress::tls::ClientIdentity;
 pub use error::StartError;
+pub use faults::seeded::{SEEDED_KINDS, SeededFaultSettings, SeededFaults, SeededKind};
 pub use filters::flow_control::controller::FlowControlSettings;
 pub use grpc::proto_files::{ProtoFile, proto_files};
 pub use history::retention::HistorySettings;

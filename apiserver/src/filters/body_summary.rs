@@ -2,6 +2,8 @@
 
 use axum::body::{Body, HttpBody as _};
 use http::Request;
+use kontiki_base::object::Gvk;
+use kontiki_registry::json::{list_at, str_at};
 use kontiki_registry::protobuf;
 use serde_json::Value;
 
@@ -15,6 +17,11 @@ use crate::request::negotiate::MediaType;
 pub(super) struct BodySummary {
     /// client-go sends the options of a delete in its body.
     pub(super) is_dry_run: bool,
+    /// The object's `name`, or else its `generateName`.
+    pub(super) name: String,
+    pub(super) has_resource_version: bool,
+    /// The kind of the owner that controls the object.
+    pub(super) controller: Option<Gvk>,
 }
 
 impl BodySummary {
@@ -42,8 +49,20 @@ impl BodySummary {
     }
 
     fn of(body: &Value) -> Self {
+        let metadata = &body["metadata"];
+        let name = match str_at(metadata, &["name"]) {
+            "" => str_at(metadata, &["generateName"]),
+            name => name,
+        };
+        let owners = list_at(metadata, &["ownerReferences"]);
+        let controller = owners.iter().find(|owner| owner["controller"] == true);
         Self {
             is_dry_run: body["dryRun"][0] == "All",
+            name: name.to_owned(),
+            has_resource_version: !str_at(metadata, &["resourceVersion"]).is_empty(),
+            controller: controller.map(|owner| {
+                Gvk::from_api_version(str_at(owner, &["apiVersion"]), str_at(owner, &["kind"]))
+            }),
         }
     }
 }

@@ -5,7 +5,7 @@
 //! 3. authentication;
 //! 4. the limit on requests in flight, the user's share of memory, and the arrival of a gRPC message;
 //! 5. impersonation;
-//! 6. the faults of chaos experiments, if they are enabled;
+//! 6. the faults of chaos experiments and test suites, if they are enabled;
 //! 7. flow control (API Priority and Fairness);
 //! 8. the request timeout;
 //! 9. authorization;
@@ -40,6 +40,7 @@ use crate::authn::{Authenticator, credentials};
 use crate::authz::{AccessDetails, Authorizer, Checks};
 use crate::error::Result;
 use crate::faults::leases::FaultLeases;
+use crate::faults::seeded::{SeededClient, SeededFaults};
 use crate::memory::offload::Offload;
 use crate::memory::response::metered;
 use crate::memory::{Charge, Meter};
@@ -88,7 +89,9 @@ pub(crate) struct HandlerChain<H> {
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) in_flight: InFlightLimiter,
     pub(crate) budget: Budget,
-    pub(crate) faults: Option<Arc<FaultLeases>>,
+    pub(crate) enable_experiments: bool,
+    pub(crate) fault_leases: Arc<FaultLeases>,
+    pub(crate) seeded_faults: Option<Arc<SeededFaults>>,
     pub(crate) flow_control: FlowControlFilter,
     pub(crate) offload: Arc<Offload>,
     pub(crate) authorizer: Arc<Authorizer>,
@@ -243,6 +246,13 @@ impl<H: Handler> HandlerChain<H> {
         // If the request is proxied, the backend would treat these headers as impersonation by the
         // API server itself.
         remove_headers_with_prefix(request.headers_mut(), "impersonate-");
+        let seeded = self
+            .seeded_faults
+            .as_ref()
+            .filter(|_| peer.connection.is_some())
+            .and_then(|faults| faults.for_client(&self.env, &user.name, request.headers()));
+        let has_faults = seeded.is_some()
+            || (self.enable_experiments && may_be_hit(&self.fault_leases, &user, &info));
         let identified = Identified {
             peer,
             meter,
@@ -250,13 +260,10 @@ impl<H: Handler> HandlerChain<H> {
             caller,
             user,
         };
-        match self
-            .faults
-            .as_ref()
-            .filter(|leases| may_be_hit(leases, &identified.user, &info))
-        {
-            Some(leases) => Box::pin(self.with_faults(leases, identified, info, request)).await,
-            None => self.with_flow_control(identified, info, request).await,
+        if has_faults {
+            Box::pin(self.with_faults(seeded, identified, info, request)).await
+        } else {
+            self.with_flow_control(identified, info, request).await
         }
     }
 
@@ -302,13 +309,14 @@ impl<H: Handler> HandlerChain<H> {
     /// Serves a request for a fault's lease, or applies the user's faults to the rest of the chain.
     async fn with_faults(
         &self,
-        leases: &Arc<FaultLeases>,
+        seeded: Option<SeededClient>,
         identified: Identified<'_>,
         mut info: RequestInfo,
         mut request: Request<Body>,
     ) -> Response<Body> {
         let user = identified.user.clone();
-        if let Some(id) = faults::lease_id(&info) {
+        let leases = &self.fault_leases;
+        if let Some(id) = faults::lease_id(&info).filter(|_| self.enable_experiments) {
             let revision = self.storage.watch_cache.applied_revision();
             let response = faults::serve_lease(leases, &user, id, revision, request).await;
             return response.unwrap_or_else(|status| error_response(&status));
@@ -321,14 +329,20 @@ impl<H: Handler> HandlerChain<H> {
         let Some(call) = faults::to_call(&info, &actions) else {
             return self.with_flow_control(identified, info, request).await;
         };
-        let mut injection = Injection::new(leases, &user, call);
+        let mut injection = Injection::new(leases, &user, seeded.as_ref(), call);
         let prepared = self
             .inject_before_execution(&mut injection, &user, &actions[0], &mut info, &mut request)
             .await;
         let response = match prepared {
             Ok(()) => {
                 let served = self.with_flow_control(identified, info, request);
-                crate::faults::watch::scope(Arc::clone(leases), user.name.clone(), served).await
+                crate::faults::watch::scope(
+                    Arc::clone(leases),
+                    user.name.clone(),
+                    seeded.clone(),
+                    served,
+                )
+                .await
             }
             Err(status) => reject_in(front_end, &status),
         };
@@ -360,6 +374,7 @@ impl<H: Handler> HandlerChain<H> {
             BodySummary::default()
         };
         injection.begin(info, &body).await?;
+        injection.draw_seeded(info, &body, &self.storage);
         injection.apply(&*self.env, info).await?;
         if injection.wants_conflict() {
             // The client must not get an object rewritten that it may not write.

@@ -1,14 +1,16 @@
-//! Injects the API faults of chaos experiments into requests, and serves `/faults`, where their
-//! leases are created. This comes before flow control, so that a delayed request occupies no seat.
+//! Injects leased and seeded API faults into requests, and serves `/faults`, where leases are
+//! created. This comes before flow control, so that a delayed request occupies no seat.
 
 use axum::body::Body;
 use http::{Method, Request, Response};
 use kontiki_base::env::Env;
 use kontiki_base::kv::{Compare, CompareOp, CompareTarget, Op, PutReq, Txn};
+use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, KeyRange, Revision};
 use kontiki_experiment::fault::{Fault, is_write};
 use kontiki_experiment::lease::{Call, LEASES_PATH, resource_name};
 use kontiki_registry::authz::User;
+use kontiki_registry::resource_table::Registry;
 use kontiki_registry::status::Status;
 use serde_json::json;
 use tokio::sync::OwnedSemaphorePermit;
@@ -16,6 +18,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::body_summary::BodySummary;
 use crate::error::Result;
 use crate::faults::leases::{FaultLeases, Hit};
+use crate::faults::seeded::{Draw, SeededClient, marker};
 use crate::request::attributes::RequestAttributes;
 use crate::request::body;
 use crate::request::path::Path;
@@ -23,9 +26,6 @@ use crate::request::query::invalid_list_options;
 use crate::request::request_info::RequestInfo;
 use crate::response::basic::respond;
 use crate::storage::{Storage, Target};
-
-/// Tells the reader of a client's log that the error is not real.
-const MARKER: &str = "(injected by a chaos experiment)";
 
 const CONFLICT: Fault = Fault::ApiError { code: 409 };
 
@@ -81,24 +81,44 @@ pub(super) fn to_call(info: &RequestInfo, actions: &[RequestAttributes]) -> Opti
     })
 }
 
-fn injected_error(code: u16) -> Status {
+/// Guesses whether an operator, and not its test, has sent a request: it writes the status of a
+/// custom resource, or creates or applies an object that one controls. Tests stand in for the
+/// built-in controllers, so they create the pods of a StatefulSet, and update an operator's Jobs.
+fn is_controller_write(
+    call: &Call,
+    info: &RequestInfo,
+    body: &BodySummary,
+    registry: &Registry,
+) -> bool {
+    let subresource = call.resource.split_once('/').map(|(_, name)| name);
+    let reconciled = match (call.verb.as_str(), subresource) {
+        ("update" | "patch", Some("status")) => info.resource_type.clone(),
+        ("create" | "patch", None) => body.controller.as_ref().and_then(|gvk| registry.kind(gvk)),
+        _ => None,
+    };
+    !call.is_dry_run && reconciled.is_some_and(|kind| kind.custom_schema.is_some())
+}
+
+fn injected_error(code: u16, seeded: Option<&SeededClient>) -> Status {
+    let marker = marker(seeded);
     match code {
-        429 => Status::too_many_requests(format!("Too many requests {MARKER}"), 1),
+        429 => Status::too_many_requests(format!("Too many requests {marker}"), 1),
         503 => Status::new(
             Code::Unavailable,
-            format!("the server is unavailable {MARKER}"),
+            format!("the server is unavailable {marker}"),
         ),
         504 => Status::new(
             Code::Timeout,
-            format!("Timeout: request did not complete {MARKER}"),
+            format!("Timeout: request did not complete {marker}"),
         ),
-        _ => Status::internal(MARKER),
+        _ => Status::internal(&marker),
     }
 }
 
 /// The response of a server without the WatchList feature. client-go then sends a list.
 fn streamed_list_error() -> Status {
-    let detail = format!("this server does not stream lists; send a list instead {MARKER}");
+    let marker = marker(None);
+    let detail = format!("this server does not stream lists; send a list instead {marker}");
     invalid_list_options("sendInitialEvents", |errors, path| {
         errors.forbidden(path, detail)
     })
@@ -142,24 +162,34 @@ pub(super) async fn rewrite_object(storage: &Storage, path: &Path) -> Result<()>
 pub(super) struct Injection<'a> {
     leases: &'a FaultLeases,
     user: &'a User,
+    seeded: Option<&'a SeededClient>,
     call: Call,
     hits: Vec<Hit>,
+    /// A seeded fault that hits only if the write of this object succeeds.
+    after_write: Option<(Draw, ObjectKey)>,
     write_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<'a> Injection<'a> {
-    pub(super) fn new(leases: &'a FaultLeases, user: &'a User, call: Call) -> Self {
+    pub(super) fn new(
+        leases: &'a FaultLeases,
+        user: &'a User,
+        seeded: Option<&'a SeededClient>,
+        call: Call,
+    ) -> Self {
         Self {
             leases,
             user,
+            seeded,
             call,
             hits: Vec::new(),
+            after_write: None,
             write_permit: None,
         }
     }
 
     pub(super) fn needs_body(&self) -> bool {
-        self.call.verb.starts_with("delete")
+        self.call.verb.starts_with("delete") || (self.seeded.is_some() && is_write(&self.call.verb))
     }
 
     /// Finds the faults that precede the execution. Fails if the request is not executed.
@@ -180,9 +210,37 @@ impl<'a> Injection<'a> {
         Ok(())
     }
 
+    /// Adds the fault that the seed selects for the request.
+    pub(super) fn draw_seeded(
+        &mut self,
+        info: &RequestInfo,
+        body: &BodySummary,
+        storage: &Storage,
+    ) {
+        let Some(seeded) = self.seeded else { return };
+        let call = &self.call;
+        let is_controller = is_controller_write(call, info, body, &storage.registry());
+        let Some(draw) = seeded.draw_for_request(call, is_controller, body.has_resource_version)
+        else {
+            return;
+        };
+        let name = if call.name.is_empty() {
+            &body.name
+        } else {
+            &call.name
+        };
+        let object = ObjectKey::new(&call.namespace, name);
+        if draw.fault.follows_write() {
+            self.after_write = Some((draw, object));
+        } else {
+            self.hits
+                .push(seeded.hit(draw, &call.verb, &call.resource, &object));
+        }
+    }
+
     async fn check_not_killed(&self) -> Result<()> {
         if self.leases.wait_for_kill(self.user).await {
-            return Err(injected_error(503));
+            return Err(injected_error(503, self.seeded));
         }
         Ok(())
     }
@@ -198,7 +256,7 @@ impl<'a> Injection<'a> {
             match hit.fault {
                 CONFLICT => {}
                 Fault::ApiDelay { by } => env.sleep(by.0).await,
-                Fault::ApiError { code } => return Err(injected_error(code)),
+                Fault::ApiError { code } => return Err(injected_error(code, self.seeded)),
                 Fault::StaleList {} => {
                     info.query
                         .set("resourceVersion", hit.revision.to_resource_version());
@@ -231,6 +289,9 @@ impl<'a> Injection<'a> {
         let mut hits = Vec::new();
         if has_succeeded && !self.call.is_dry_run {
             hits = self.leases.hit_response(self.user, &self.call);
+            if let (Some(seeded), Some((draw, object))) = (self.seeded, self.after_write.take()) {
+                hits.push(seeded.hit(draw, &self.call.verb, &self.call.resource, &object));
+            }
         }
         if let Some(hit) = hits.first() {
             self.call.fault = Some(hit.fault.name().to_owned());
@@ -247,6 +308,6 @@ impl<'a> Injection<'a> {
             }
         }
         self.leases.wait_for_kill(self.user).await;
-        Err(injected_error(504))
+        Err(injected_error(504, self.seeded))
     }
 }

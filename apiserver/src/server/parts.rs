@@ -198,10 +198,9 @@ impl Parts {
             authenticator: self.authenticator.clone(),
             in_flight: InFlightLimiter::new(limits::MAX_REQUESTS_IN_FLIGHT),
             budget: self.client_memory.clone(),
-            faults: self
-                .security
-                .enable_experiments
-                .then(|| Arc::new(FaultLeases::new(self.env.clone(), self.shutdown.clone()))),
+            enable_experiments: self.security.enable_experiments,
+            fault_leases: Arc::new(FaultLeases::new(self.env.clone(), self.shutdown.clone())),
+            seeded_faults: self.security.seeded_faults.clone(),
             flow_control: FlowControlFilter {
                 env: self.env.clone(),
                 storage: self.storage.clone(),

@@ -19,6 +19,7 @@ use crate::authz::config::{AuthorizationSettings, Modes};
 use crate::certificates::signer::{CsrSigner, ReloadableSigner, SigningSettings};
 use crate::egress::tls::ClientIdentity;
 use crate::error::{ConfigError, StartError};
+use crate::faults::seeded::SeededFaults;
 use crate::filters::flow_control::controller::{FlowControlSettings, FlowController};
 use crate::storage::encryption::keyring::Keyring;
 use crate::storage::encryption::providers::KeyNames;
@@ -74,6 +75,8 @@ pub struct SecurityConfig {
     pub revoked_keys: kontiki_proto::revocation::RevokedKeys,
     /// Whether chaos experiments can be created, and can inject faults into requests.
     pub enable_experiments: bool,
+    /// The faults of a test suite. They hit only clients outside the server's process.
+    pub seeded_faults: Option<Arc<SeededFaults>>,
     /// Whether the store is a copy of another cluster's. The server then skips admission webhooks,
     /// and connects to no address that the objects name, other than those of local nodes.
     pub is_sandbox: bool,

@@ -129,6 +129,7 @@ impl MergedWatch {
         let mut sources = BTreeSet::new();
         for (index, item) in batch.iter().flatten() {
             if !item.is_initial() {
+                self.sources[*index].watch.count_for_faults(item);
                 sources.insert(*index);
             }
         }

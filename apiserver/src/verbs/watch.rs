@@ -288,6 +288,9 @@ impl Watch {
         if let Some(Ok(items)) = &batch
             && !items.iter().all(WatchItem::is_initial)
         {
+            for item in items {
+                self.count_for_faults(item);
+            }
             faults.lag().await;
         }
         batch
@@ -338,6 +341,13 @@ impl Watch {
     /// Returns the revision up to which all changes have been delivered or filtered out.
     pub(super) fn delivered_revision(&self) -> Revision {
         self.delivered_revision
+    }
+
+    /// Bookmarks are not counted, because their number depends on time.
+    pub(super) fn count_for_faults(&self, item: &WatchItem) {
+        if let (Some(faults), WatchItem::Change(_, change)) = (&self.faults, item) {
+            faults.count_event(&self.selection.resource_type, change);
+        }
     }
 
     pub(super) fn faults(&self) -> Option<Arc<WatchFaults>> {

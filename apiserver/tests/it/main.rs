@@ -72,6 +72,7 @@ mod rbac;
 mod responses;
 mod samples;
 mod scale;
+mod seeded_faults;
 mod service_account_tokens;
 mod storage_migration;
 mod store_watch_failures;
