@@ -3,10 +3,12 @@
 //!
 //! - `controllers`: the controllers that a test suite can turn on.
 //! - `test_cluster`: all controllers, the scheduler and simulated nodes.
+//! - `faults`: the API faults that a test suite can turn on.
 //! - `switches`: checks `--feature-gates` and `--runtime-config`.
 //! - `remote_store`: the connection to the store, and its compaction.
 
 mod controllers;
+mod faults;
 mod remote_store;
 mod switches;
 mod test_cluster;
@@ -48,6 +50,7 @@ async fn serve(args: KubeApiserverArgs) -> Result<()> {
     let store = Arc::new(RemoteStore::new(&args.etcd_servers, env.clone())?);
     let scope = selected.scope();
     let mut config = api_config(&args, scope, &network, store.clone(), env.clone()).await?;
+    config.security.seeded_faults = faults::from_env()?;
     let server = LocalServer::default();
     let run_selected = match selected {
         Selection::Only(names) => controllers::run(names, server.clone(), env).boxed_local(),
@@ -74,7 +77,8 @@ async fn serve(args: KubeApiserverArgs) -> Result<()> {
 
 /// With a misspelled variable, a suite would pass without testing what it is meant to.
 fn check_variables() -> Result<()> {
-    let known = [CONTROLLERS_VARIABLE, NODES_VARIABLE];
+    let mut known = vec![CONTROLLERS_VARIABLE, NODES_VARIABLE];
+    known.extend(faults::VARIABLES);
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy();
         ensure!(
