@@ -85,6 +85,8 @@ pub struct RunOptions {
     pub command: Vec<String>,
     /// The shell command that reproduces the run.
     pub replay: String,
+    /// The file that the plan was read from, which the run must not overwrite.
+    pub plan_file: Option<PathBuf>,
 }
 
 /// Loads the selected plan and applies the overrides from the flags.
@@ -179,6 +181,7 @@ pub async fn run(args: &RealArgs, config: &HarnessConfig) -> Result<CommandResul
         keep: args.keep,
         command: args.command.clone(),
         replay: args.replay_command(plan.seed)?,
+        plan_file: Path::new(args.plan_name()).canonicalize().ok(),
     };
     let outcome = execute(&plan, config, options).await?;
     outcome
@@ -255,7 +258,7 @@ pub async fn execute(
     collect_garbage(true).await?;
     preflight(plan, config)?;
     if let Some(out) = &options.out {
-        out_dir::clear(out)?;
+        out_dir::prepare(out, plan, options.plan_file.as_deref())?;
     }
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let task_env = env.clone();
@@ -323,10 +326,9 @@ pub async fn execute(
         &outcome.converged,
     );
     if let Some(out) = &options.out {
-        write_file(out, "plan.yaml", plan.to_yaml()?.as_bytes())?;
         write_file(
             out,
-            "measurements.json",
+            out_dir::MEASUREMENTS_FILE,
             &serde_json::to_vec_pretty(&impacts)?,
         )?;
         write_report(out, &mut history, &outcome.outcomes, &findings)?;

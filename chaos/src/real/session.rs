@@ -94,6 +94,7 @@ pub(crate) async fn run(
         keep,
         command,
         replay,
+        ..
     }: RunOptions,
 ) -> Result<SessionOutcome> {
     let network = if prepared.2.is_some() {
