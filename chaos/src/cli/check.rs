@@ -42,7 +42,11 @@ pub struct ReportArgs {
 /// Fails if the history is missing or corrupt, or if the requested report cannot be written.
 pub fn check(args: &CheckArgs) -> Result<CommandResult> {
     let (history, outcomes) = load_and_check(&args.path)?;
-    print!("{}", format_outcomes(&outcomes));
+    let excluded = history.conclusion.as_ref().map(|c| c.excluded.as_slice());
+    print!(
+        "{}",
+        format_outcomes(&outcomes, excluded.unwrap_or_default())
+    );
     if let Some(dir) = &args.report {
         write_report(dir, &history, &outcomes)?;
     }
@@ -108,9 +112,13 @@ fn write_report(dir: &Path, history: &History, outcomes: &[Outcome]) -> Result<(
 }
 
 /// Formats one line per check, followed by the check's first three violations.
-pub fn format_outcomes(outcomes: &[Outcome]) -> String {
+fn format_outcomes(outcomes: &[Outcome], excluded: &[String]) -> String {
     let mut out = String::new();
     for outcome in outcomes {
+        if excluded.iter().any(|name| *name == outcome.check) {
+            out += &format!("excluded {}\n", outcome.check);
+            continue;
+        }
         let counts: Vec<String> = outcome
             .counts
             .iter()
@@ -217,7 +225,12 @@ mod tests {
         tally.add("events", 3);
         let outcome = tally.finish("K30", &[]);
         assert_eq!(serde_json::json!(outcome)["counts"]["cuts"], 2);
-        let text = format_outcomes(&[outcome]);
+        let outcomes = [outcome];
+        assert_eq!(
+            format_outcomes(&outcomes, &["K30".into()]),
+            "excluded K30\n"
+        );
+        let text = format_outcomes(&outcomes, &[]);
         assert!(text.ends_with(" 2 disconnects, 3 events\n"), "{text}");
     }
 }
