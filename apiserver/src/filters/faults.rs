@@ -27,6 +27,8 @@ use crate::request::request_info::RequestInfo;
 use crate::response::basic::respond;
 use crate::storage::{Storage, Target};
 
+/// The name in a body is not validated yet.
+const MAX_NAME_CHARS: usize = 253;
 const CONFLICT: Fault = Fault::ApiError { code: 409 };
 
 /// Returns the ID of the lease that a request is about.
@@ -189,12 +191,17 @@ impl<'a> Injection<'a> {
     }
 
     pub(super) fn needs_body(&self) -> bool {
-        self.call.verb.starts_with("delete") || (self.seeded.is_some() && is_write(&self.call.verb))
+        let is_inspected = self.seeded.is_some() || self.leases.is_recorded(self.user);
+        self.call.verb.starts_with("delete") || (is_inspected && is_write(&self.call.verb))
     }
 
     /// Finds the faults that precede the execution. Fails if the request is not executed.
     pub(super) async fn begin(&mut self, info: &RequestInfo, body: &BodySummary) -> Result<()> {
         self.call.is_dry_run |= body.is_dry_run;
+        self.call.has_resource_version = body.has_resource_version;
+        if self.call.name.is_empty() {
+            self.call.name = body.name.chars().take(MAX_NAME_CHARS).collect();
+        }
         self.check_not_killed().await?;
         // Such a list must be consistent, unlike the one to which the client falls back.
         let stale_list = Fault::StaleList {};
@@ -220,16 +227,11 @@ impl<'a> Injection<'a> {
         let Some(seeded) = self.seeded else { return };
         let call = &self.call;
         let is_controller = is_controller_write(call, info, body, &storage.registry());
-        let Some(draw) = seeded.draw_for_request(call, is_controller, body.has_resource_version)
+        let Some(draw) = seeded.draw_for_request(call, is_controller, call.has_resource_version)
         else {
             return;
         };
-        let name = if call.name.is_empty() {
-            &body.name
-        } else {
-            &call.name
-        };
-        let object = ObjectKey::new(&call.namespace, name);
+        let object = ObjectKey::new(&call.namespace, &call.name);
         if draw.fault.follows_write() {
             self.after_write = Some((draw, object));
         } else {

@@ -131,6 +131,9 @@ pub struct Call {
     pub streams_list: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub is_dry_run: bool,
+    /// Whether the body has a resourceVersion, without which a write cannot conflict.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_resource_version: bool,
     /// The store's revision just before a write was executed. It is 0 for a read, and for a write
     /// that a fault has rejected.
     #[serde(skip_serializing_if = "is_default")]
