@@ -23,6 +23,9 @@ use super::{
 pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result<u8> {
     version::BUILD.set_current();
     exit_with_launcher()?;
+    if matches!(command, Command::Store(_) | Command::KubeApiserver(_)) {
+        envtest::suite_lock::exit_with_suite()?;
+    }
     if matches!(
         command,
         Command::Server(Install(..)) | Command::Agent(Install(..)) | Command::Bench(_)

@@ -117,6 +117,22 @@ fn signals_and_exit_codes_are_passed_on() {
 }
 
 #[test]
+fn no_server_outlives_the_suite() {
+    let script = r#"url=http://127.0.0.1:0
+        "$TEST_ASSET_ETCD" --data-dir=data --unsafe-no-fsync --listen-peer-urls=$url \
+            --listen-client-urls=$url --advertise-client-urls=$url >log 2>&1 &
+        until test -d data/store/log; do kill -0 $!; sleep 0.01; done
+        echo; exec cat"#;
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        let dir = tempfile::tempdir().unwrap();
+        let running = Running::start(&mut suite(&dir, "", script));
+        assert_eq!(count_processes(&dir), 1);
+        running.stop(signal);
+        eventually("the store exits", || count_processes(&dir) == 0);
+    }
+}
+
+#[test]
 fn invalid_settings_are_reported_before_the_suite_runs() {
     let dir = tempfile::tempdir().unwrap();
     for name in [

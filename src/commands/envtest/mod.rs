@@ -3,6 +3,7 @@
 //! - `args`: the flags, and the environment variables that they stand for.
 //! - `assets`: the directory for `KUBEBUILDER_ASSETS`.
 //! - `suite`: runs a test command, and reports the faults that hit it.
+//! - `suite_lock`: stops the servers that the test command leaves behind.
 //! - `serve`: `--serve`, on which the pytest fixture and the Rust helper are built.
 //! - `fault_log`: the file in which API servers record the faults that hit.
 
@@ -11,6 +12,7 @@ mod assets;
 mod fault_log;
 mod serve;
 mod suite;
+pub(super) mod suite_lock;
 
 use anyhow::Result;
 

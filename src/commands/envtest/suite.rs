@@ -17,6 +17,7 @@ use tokio::process::{Child, Command};
 use super::args::{EnvtestArgs, USER_VARIABLE, inherited_settings, variable};
 use super::assets;
 use super::fault_log::FaultLog;
+use super::suite_lock::{self, LOCK_VARIABLE};
 
 /// These override `KUBEBUILDER_ASSETS`, which Kubebuilder's Makefile sets itself.
 const ASSET_VARIABLES: [(&str, &str); 3] = [
@@ -38,12 +39,16 @@ pub(super) async fn run(args: &EnvtestArgs) -> Result<u8> {
         )),
         None => None,
     };
-    let variables = args.variables(faults.as_ref().map(|(seed, log)| (*seed, log.path())));
+    let mut variables = args.variables(faults.as_ref().map(|(seed, log)| (*seed, log.path())));
     tokio::select! {
         checked = check_settings(variables.clone(), faults.is_some()) => checked?,
         signal = signals.recv() => return Ok(SIGNAL_EXIT_BASE + signal as u8),
     }
-    let temporary = tempfile::TempDir::with_prefix("kontiki-assets-")?;
+    let temporary = tempfile::TempDir::with_prefix("kontiki-assets-")
+        .context("cannot create a temporary directory")?;
+    let lock_path = temporary.path().join("lock");
+    let _lock = suite_lock::acquire(&lock_path)?;
+    variables.push((LOCK_VARIABLE, lock_path.into_os_string()));
     let dir = assets::prepare(args.dir.as_deref().unwrap_or(temporary.path()))?;
     if let Some((seed, _)) = &faults {
         // A CI job that times out never gets the report.
