@@ -206,6 +206,16 @@ fn server_cleans_up_after_a_test_that_dies_during_the_start() {
 }
 
 #[test]
+fn server_is_announced_only_when_its_nodes_are_ready() {
+    if !have("kubectl") {
+        return;
+    }
+    let builder = Envtest::builder().binary(kontiki_binary());
+    let server = builder.controllers("all").start().unwrap();
+    kubectl(server.admin_kubeconfig(), "get --raw /healthz").expect_ok();
+}
+
+#[test]
 fn rust_helper_installs_crds_and_removes_its_files() {
     if !have("kubectl") {
         return;

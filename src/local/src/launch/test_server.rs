@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kontiki_client::kube::KubeClient;
+use kontiki_client::kube::{KubeClient, Method, error_for_status};
 use kontiki_client::kubeconfig;
 use kontiki_cluster::client::select::{DEFAULT_CONTEXT, KubeArgs};
 use kontiki_cluster::host::files::write_private;
@@ -21,7 +21,7 @@ use kontiki_cluster::pki::local_ca::LocalCa;
 use kontiki_cluster::pki::profile::{MASTERS_GROUP, Subject};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use super::child::Child;
@@ -46,7 +46,7 @@ pub struct TestServer {
 }
 
 impl TestServer {
-    /// Starts the processes, and waits until the API serves. `variables` are added to the API
+    /// Starts the processes, and waits until they are ready. `variables` are added to the API
     /// server's environment. The processes do not outlive the calling thread.
     pub async fn start(variables: &[(&str, OsString)]) -> Result<Self> {
         let mut store = start_store()?;
@@ -69,9 +69,7 @@ impl TestServer {
         };
         server.add_user("admin", ADMIN_USER)?;
         let client = &server.admin_client()?;
-        let serving = retry(START_TIMEOUT, POLL_INTERVAL, |_| async move {
-            client.get("/api/v1/namespaces/default").await.map(drop)
-        });
+        let serving = retry(START_TIMEOUT, POLL_INTERVAL, |_| check_health(client));
         let started = server.api_server.wait_until(serving).await;
         started.context("cannot start the API server")?;
         Ok(server)
@@ -134,6 +132,14 @@ pub fn exit_with_launcher() -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// The API serves earlier, but `/healthz` waits for the default objects and the simulated nodes.
+async fn check_health(client: &KubeClient) -> Result<()> {
+    let response = client
+        .request(Method::GET, "/healthz", "*/*", &Value::Null)
+        .await?;
+    error_for_status(response).await.map(drop)
 }
 
 fn kontiki_command() -> Result<Command> {
