@@ -206,6 +206,16 @@ fn server_cleans_up_after_a_test_that_dies_during_the_start() {
 }
 
 #[test]
+fn store_that_cannot_write_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"trap '' XFSZ; ulimit -f 16; "$KONTIKI_BINARY" envtest --serve </dev/null"#;
+    let output = run(&mut suite(&dir, "", script), TIMEOUT);
+    assert_fails_with(&output, "cannot start the store");
+    assert_fails_with(&output, "File too large");
+    assert!(is_empty(&dir));
+}
+
+#[test]
 fn server_is_announced_only_when_its_nodes_are_ready() {
     if !have("kubectl") {
         return;

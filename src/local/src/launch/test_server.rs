@@ -70,8 +70,13 @@ impl TestServer {
         server.add_user("admin", ADMIN_USER)?;
         let client = &server.admin_client()?;
         let serving = retry(START_TIMEOUT, POLL_INTERVAL, |_| check_health(client));
-        let started = server.api_server.wait_until(serving).await;
-        started.context("cannot start the API server")?;
+        // The store listens before it opens its files, so it can still fail.
+        let store_exit = store_process(&mut server.store).wait_until(std::future::pending());
+        let ready = server.api_server.wait_until(serving);
+        tokio::select! {
+            outcome = store_exit => outcome.context("cannot start the store")?,
+            outcome = ready => outcome.context("cannot start the API server")?,
+        }
         Ok(server)
     }
 
