@@ -147,6 +147,15 @@ fn invalid_settings_are_reported_before_the_suite_runs() {
 }
 
 #[test]
+fn command_without_the_separator_is_not_taken_for_a_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = run(&mut envtest(&dir, "sh"), TIMEOUT);
+    assert_fails_with(&output, "kontiki envtest -- sh");
+    assert!(is_empty(&dir));
+    run(&mut envtest(&dir, "./sh"), TIMEOUT).expect_ok();
+}
+
+#[test]
 fn suite_passes_only_if_a_fault_hit_in_this_run() {
     let dir = tempfile::tempdir().unwrap();
     let run_script = |script: &str| {

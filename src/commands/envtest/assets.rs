@@ -25,7 +25,7 @@ pub(super) fn prepare(dir: &Path) -> Result<PathBuf> {
         link(&binary, &dir, name)?;
     }
     if !dir.join("kubectl").exists() {
-        match find_kubectl() {
+        match find_in_path(Path::new("kubectl")) {
             Some(kubectl) => link(&kubectl, &dir, "kubectl")?,
             None => eprintln!("warning: kubectl is not in PATH, so a suite that runs it will fail"),
         }
@@ -33,9 +33,20 @@ pub(super) fn prepare(dir: &Path) -> Result<PathBuf> {
     Ok(dir)
 }
 
-fn find_kubectl() -> Option<PathBuf> {
+/// Without its `--`, `kontiki envtest pytest` would succeed and run no test.
+pub(super) fn check_is_not_a_command(dir: &Path) -> Result<()> {
+    let name = dir.to_string_lossy();
+    ensure!(
+        name.contains('/') || find_in_path(dir).is_none(),
+        "{name} is a command: run it with `kontiki envtest -- {name}`, or write ./{name} for a \
+         directory"
+    );
+    Ok(())
+}
+
+fn find_in_path(program: &Path) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
-    let mut candidates = std::env::split_paths(&path).map(|dir| dir.join("kubectl"));
+    let mut candidates = std::env::split_paths(&path).map(|dir| dir.join(program));
     candidates.find(|file| file.is_absolute() && file.is_file())
 }
 

@@ -24,7 +24,10 @@ pub(crate) async fn run(args: &EnvtestArgs) -> Result<u8> {
         return Box::pin(suite::run(args)).await;
     }
     match &args.dir {
-        Some(dir) => println!("{}", assets::prepare(dir)?.display()),
+        Some(dir) => {
+            assets::check_is_not_a_command(dir)?;
+            println!("{}", assets::prepare(dir)?.display());
+        }
         None => Box::pin(serve::run(args)).await?,
     }
     Ok(0)
