@@ -166,6 +166,8 @@ fn suite_passes_only_if_a_fault_hit_in_this_run() {
     assert!(hit.stderr.contains("faults that hit: 2\n"), "{hit:?}");
     hit.expect_ok();
     assert_fails_with(&run_script("true"), "no fault hit them");
+    // A server has emptied the log, because it was full.
+    run_script("seq 1 >hits").expect_ok();
 }
 
 #[test]

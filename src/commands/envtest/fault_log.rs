@@ -79,6 +79,10 @@ impl FaultLog {
     }
 
     pub(super) fn read_new(&mut self) -> Result<Hits> {
+        // A server empties a log that is full.
+        if self.file.metadata()?.len() < self.file.stream_position()? {
+            self.file.rewind()?;
+        }
         let mut hits = Hits::default();
         for line in BufReader::new(&self.file).lines() {
             let line = line.with_context(|| format!("cannot read {}", self.path.display()))?;
