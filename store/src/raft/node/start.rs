@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::peer_reports;
 use crate::engine::Engine;
 use crate::engine::apply_cache::ApplyCache;
-use crate::engine::rocks::RocksEngine;
+use crate::engine::rocks::{RocksEngine, RocksOptions};
 use crate::raft::config::{RaftConfig, StartError, Storage, Timings};
 use crate::raft::consensus::RaftStatus;
 use crate::raft::election_history::ElectionHistory;
@@ -459,9 +459,7 @@ fn open_storage(storage: Storage, cluster: u64) -> Result<OpenedStorage, StartEr
             let stored_id = identity::read_owner(&path, cluster)?;
             let scratch = path.join("snapshots");
             recreate_dir(&scratch, unsafe_no_fsync)?;
-            let engine = with_reserve(&path, || {
-                RocksEngine::open(&path.join("engine"), engine.clone()).map_err(StartError::from)
-            })?;
+            let engine = open_engine(&path, &engine, unsafe_no_fsync)?;
             let wal_dir = path.join("log");
             let disk: Arc<dyn WalDisk> = if unsafe_no_fsync {
                 Arc::new(UnsyncedDisk::open(&wal_dir).map_err(dir_error)?)
@@ -479,6 +477,20 @@ fn open_storage(storage: Storage, cluster: u64) -> Result<OpenedStorage, StartEr
                 owner: None,
             })
         }
+    }
+}
+
+fn open_engine(
+    dir: &Path,
+    options: &RocksOptions,
+    unsafe_no_fsync: bool,
+) -> Result<RocksEngine, StartError> {
+    let open = || RocksEngine::open(&dir.join("engine"), options.clone()).map_err(StartError::from);
+    // Nobody rescues a test's data, and the reserve would be most of its size.
+    if unsafe_no_fsync {
+        open()
+    } else {
+        with_reserve(dir, open)
     }
 }
 
@@ -603,6 +615,15 @@ mod tests {
             )))
             .is_err()
         );
+    }
+
+    #[test]
+    fn only_a_durable_store_has_a_reserve() {
+        for unsafe_no_fsync in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            open_engine(dir.path(), &RocksOptions::default(), unsafe_no_fsync).unwrap();
+            assert_eq!(dir.path().join(RESERVE_FILE).exists(), !unsafe_no_fsync);
+        }
     }
 
     #[test]
