@@ -33,10 +33,12 @@ class Envtest:
         self,
         *,
         controllers: str | None = None,
-        crds: Iterable[str | os.PathLike] = (),
+        crds: str | os.PathLike | Iterable[str | os.PathLike] = (),
         faults: bool = False,
         seed: int | None = None,
     ):
+        if isinstance(crds, str | os.PathLike):
+            crds = [crds]
         flags = [f"--crds={os.fspath(path)}" for path in crds]
         if controllers is not None:
             flags.append(f"--controllers={controllers}")

@@ -4,6 +4,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from kontiki_sdk.envtest import Envtest, EnvtestError
 
 PROJECT = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())["project"]
 
@@ -65,6 +66,12 @@ def test_run_that_no_fault_hits_fails(run):
 def test_invalid_setting_is_reported(run):
     result = run("--kontiki-crds=missing.yaml", "-k", "test_admin")
     result.stdout.fnmatch_lines(["*cannot read */missing.yaml*"])
+
+
+@pytest.mark.parametrize("crds", ["missing.yaml", Path("missing.yaml")])
+def test_crds_can_be_one_path(crds):
+    with pytest.raises(EnvtestError, match="cannot read missing.yaml"):
+        Envtest(crds=crds)
 
 
 def test_only_the_fixture_needs_the_binary(run, monkeypatch):
