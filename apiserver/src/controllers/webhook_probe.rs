@@ -100,6 +100,7 @@ fn registered_webhooks(
     }
     for resource in ctx.storage.kinds().custom_resources.values() {
         if let Some(webhook) = &resource.conversion
+            && webhook.has_several_versions
             && let Ok(endpoint) = &webhook.endpoint
         {
             webhooks.insert(

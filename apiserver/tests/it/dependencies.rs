@@ -181,16 +181,8 @@ async fn kms_plugin_that_does_not_answer_is_reported() {
     assert_eq!(server.get("/api/v1/namespaces").await.0, 200);
 }
 
-async fn register_webhooks(server: &Server, admission: &Value, conversion: &Value) {
-    let webhook = json!({
-        "name": "w.example.com",
-        "clientConfig": admission,
-        "sideEffects": "None",
-        "admissionReviewVersions": ["v1"],
-    });
-    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
-    let configuration = json!({"metadata": {"name": "w"}, "webhooks": [webhook]});
-    server.must_create(path, configuration).await;
+/// Registers an admission webhook, and a conversion webhook that has nothing to convert.
+async fn register_webhooks(server: &Server, config: &Value) {
     let schema = json!({"openAPIV3Schema": {"type": "object"}});
     let crd = json!({
         "metadata": {"name": "things.example.com"},
@@ -201,12 +193,24 @@ async fn register_webhooks(server: &Server, admission: &Value, conversion: &Valu
             "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
             "conversion": {
                 "strategy": "Webhook",
-                "webhook": {"clientConfig": conversion, "conversionReviewVersions": ["v1"]},
+                "webhook": {"clientConfig": config, "conversionReviewVersions": ["v1"]},
             },
         },
     });
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     server.must_create(path, crd).await;
+    server
+        .wait_for_object("/apis/example.com/v1", |code, _| code == 200)
+        .await;
+    let webhook = json!({
+        "name": "w.example.com",
+        "clientConfig": config,
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    });
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    let configuration = json!({"metadata": {"name": "w"}, "webhooks": [webhook]});
+    server.must_create(path, configuration).await;
 }
 
 #[tokio::test]
@@ -218,7 +222,10 @@ async fn server_knows_which_webhooks_it_reaches_without_traffic() {
     closed_port.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = format!("localhost:{}", closed_port.local_addr().unwrap().port());
     let closed = json!({"url": format!("https://{address}"), "caBundle": backend.ca_bundle()});
-    register_webhooks(&server, &closed, &backend.client_config("")).await;
+    server
+        .install_crd(&crate::conversion::crd(&backend, "v1"))
+        .await;
+    register_webhooks(&server, &closed).await;
     let unreachable = || -> Vec<_> { server.handle.unreachable_webhooks().into_keys().collect() };
     eventually("the webhooks are probed", async || {
         !unreachable().is_empty()

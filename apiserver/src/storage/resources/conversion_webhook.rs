@@ -21,6 +21,8 @@ pub(crate) struct ConversionWebhook {
     pub(crate) review_version: Option<&'static str>,
     /// The resource type of the storage version.
     pub(crate) storage_type: Arc<ResourceType>,
+    /// Many manifests name a webhook that does not exist for a CRD that has nothing to convert.
+    pub(crate) has_several_versions: bool,
     cache: Mutex<ConversionCache>,
 }
 
@@ -34,8 +36,11 @@ impl ConversionWebhook {
     ) -> Option<Arc<Self>> {
         let spec = &crd["spec"]["conversion"];
         let storage_type = storage_type.filter(|_| spec["strategy"] == "Webhook")?;
+        let has_several_versions = !crd["spec"]["versions"][1].is_null();
         let unchanged = previous.filter(|previous| {
-            previous.spec == *spec && previous.storage_type.version == storage_type.version
+            previous.spec == *spec
+                && previous.storage_type.version == storage_type.version
+                && previous.has_several_versions == has_several_versions
         });
         Some(unchanged.unwrap_or_else(|| {
             let endpoint = ClientConfig::parse(&spec["webhook"]["clientConfig"]);
@@ -44,6 +49,7 @@ impl ConversionWebhook {
                 endpoint,
                 review_version: conversion::negotiate_review_version(spec),
                 storage_type,
+                has_several_versions,
                 cache: Mutex::default(),
             })
         }))
