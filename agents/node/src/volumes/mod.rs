@@ -69,6 +69,7 @@ pub use prepare::{
 pub(crate) use reclaim::purge_trash;
 pub(crate) use remove::unmount_below;
 pub use remove::{release, remove};
+pub use sources::{build_volume_files, has_api_source};
 pub use stats::pvc_usage;
 pub(crate) use stats::volume_state;
 pub(crate) use subpath::open_beneath;

@@ -1,5 +1,6 @@
 //! Builds the file contents of configMap, secret, downwardAPI and projected volumes.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -55,6 +56,33 @@ fn validate_file_path(text: &str) -> anyhow::Result<PathBuf> {
         bail!("path {text:?} must name a file, and must not start with '..'");
     }
     Ok(path)
+}
+
+/// Returns whether a volume's files are built from API objects.
+pub fn has_api_source(volume: &Volume) -> bool {
+    volume.config_map.is_some() || is_secret(volume)
+}
+
+/// Returns the contents of a volume's files, for a pod that does not run on a node.
+///
+/// # Errors
+/// Fails if a required object or key is missing, or if the volume is not built from API objects.
+pub async fn build_volume_files(
+    pod: &Pod,
+    volume: &Volume,
+    downward_api: &DownwardApiContext,
+    objects: &ObjectCache,
+) -> anyhow::Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let builder = PayloadBuilder {
+        pod,
+        downward_api,
+        objects,
+        certificates: &PodCertificates::default(),
+        current_dir: None,
+        now: objects.now().0 / 1_000,
+    };
+    let files = Box::pin(builder.build_files(volume)).await?.into_iter();
+    Ok(files.map(|(path, file)| (path, file.bytes)).collect())
 }
 
 impl PayloadBuilder<'_> {
@@ -299,7 +327,7 @@ impl PayloadBuilder<'_> {
 
 /// Returns the selected keys of a ConfigMap or Secret as files. One key may map to several files.
 fn select_keys(
-    entries: std::collections::BTreeMap<String, Vec<u8>>,
+    entries: BTreeMap<String, Vec<u8>>,
     kind_name: &str,
     projection: &KeyProjection<'_>,
 ) -> anyhow::Result<Files> {
