@@ -1,12 +1,14 @@
 //! Applies the user's manifests to a cluster, and waits for their workloads.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kontiki_client::Client;
 use kontiki_client::rest::{Method, Request, Response};
-pub(crate) use kontiki_cluster::client::manifests::read;
+use kontiki_cluster::client::manifests;
 use kontiki_proto::settings_file;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -17,6 +19,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a new CRD, namespace or webhook may take to become usable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const KUSTOMIZATIONS: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
 
 /// Returns the absolute form of a path that is written in `file`. Fails if it does not exist.
 pub(crate) fn resolve(file: &Path, path: &Path) -> Result<PathBuf> {
@@ -29,7 +32,63 @@ pub(crate) fn resolve(file: &Path, path: &Path) -> Result<PathBuf> {
         .with_context(|| format!("cannot read {}", joined.display()))
 }
 
-fn describe(object: &Value) -> String {
+/// Returns the objects in these files and directories. A directory can be a kustomization.
+pub(crate) fn read(paths: &[PathBuf]) -> Result<Vec<Value>> {
+    let mut objects = Vec::new();
+    for path in paths {
+        objects.extend(
+            if KUSTOMIZATIONS.iter().any(|name| path.join(name).exists()) {
+                kustomize(path).with_context(|| format!("cannot build {}", path.display()))?
+            } else {
+                read_named(path)?
+            },
+        );
+    }
+    Ok(objects)
+}
+
+/// Replaces each `generateName` with a name that is the same whenever `path` is read.
+fn read_named(path: &Path) -> Result<Vec<Value>> {
+    let count = Cell::new(0);
+    manifests::read_with(&[path.to_owned()], &|object| {
+        if let Some(Value::Object(metadata)) = object.get_mut("metadata")
+            && !metadata.contains_key("name")
+            && let Some(Value::String(prefix)) = metadata.remove("generateName")
+        {
+            count.update(|count| count + 1);
+            metadata.insert("name".into(), format!("{prefix}{}", count.get()).into());
+        }
+        true
+    })
+}
+
+fn kustomize(dir: &Path) -> Result<Vec<Value>> {
+    let built = tempfile::NamedTempFile::new()?;
+    let output = Command::new("kubectl")
+        .arg("kustomize")
+        .arg(dir)
+        .stdout(built.reopen()?)
+        .output()
+        .context("cannot run `kubectl kustomize`; install kubectl")?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{}", stderr.trim());
+    manifests::read(&[built.path().to_owned()])
+}
+
+/// Returns the namespace of an object, if its kind has namespaces.
+pub(crate) fn namespace_of(object: &Value) -> &str {
+    match str_at(object, "/metadata/namespace") {
+        "" => "default",
+        namespace => namespace,
+    }
+}
+
+/// Returns whether an error says that the API server got no answer from a webhook.
+pub(crate) fn is_webhook_failure(message: &str) -> bool {
+    message.contains("failed calling webhook") || message.contains("conversion webhook for")
+}
+
+pub(crate) fn describe(object: &Value) -> String {
     format!(
         "{} {}",
         str_at(object, "/kind"),
@@ -45,20 +104,20 @@ async fn path_of(client: &Client, object: &Value) -> Result<String> {
     } else {
         format!("/apis/{api_version}")
     };
-    let discovery = client.get_path(&prefix).await?;
+    let discovery = client
+        .get_path(&prefix)
+        .await
+        .with_context(|| format!("{api_version} is not served; add its CRD to the manifests"))?;
     let mut resources = discovery["resources"].as_array().into_iter().flatten();
     let resource = resources
         .find(|resource| {
             resource["kind"] == object["kind"] && !str_at(resource, "/name").contains('/')
         })
         .with_context(|| format!("{api_version} has no such kind"))?;
-    let scope = match (
-        resource["namespaced"] == true,
-        str_at(object, "/metadata/namespace"),
-    ) {
-        (false, _) => String::new(),
-        (true, "") => "/namespaces/default".to_owned(),
-        (true, namespace) => format!("/namespaces/{namespace}"),
+    let scope = if resource["namespaced"] == true {
+        format!("/namespaces/{}", namespace_of(object))
+    } else {
+        String::new()
     };
     Ok(format!(
         "{prefix}{scope}/{}/{}",
@@ -72,7 +131,7 @@ async fn send_for(
     client: &Client,
     object: &Value,
     request: impl Fn(String) -> Request,
-    is_final: fn(u16) -> bool,
+    is_final: fn(&Response) -> bool,
 ) -> Result<Response> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
@@ -80,7 +139,7 @@ async fn send_for(
             let response = client
                 .send(&request(path_of(client, object).await?), REQUEST_TIMEOUT)
                 .await?;
-            ensure!(is_final(response.status), "{}", response.message());
+            ensure!(is_final(&response), "{}", response.message());
             Ok(response)
         };
         match attempt.await {
@@ -90,13 +149,26 @@ async fn send_for(
     }
 }
 
+fn apply_request(path: String, object: &Value) -> Request {
+    let query = "?fieldManager=kontiki-chaos&force=true&fieldValidation=Strict";
+    Request::new(Method::PATCH, path + query, object.clone())
+}
+
+/// Applies an object that may well be refused. An unknown field is refused with a 500.
+pub(crate) async fn try_apply(client: &Client, object: &Value) -> Result<Response> {
+    let is_final = |response: &Response| {
+        response.is_success()
+            || !(matches!(response.status, 429 | 501..) || is_webhook_failure(&response.message()))
+    };
+    send_for(client, object, |path| apply_request(path, object), is_final).await
+}
+
 /// Applies objects in order, with server-side apply.
 pub(crate) async fn apply(client: &Client, objects: &[Value]) -> Result<()> {
     for object in objects {
-        let query = "?fieldManager=kontiki-chaos&force=true&fieldValidation=Strict";
-        let request = |path| Request::new(Method::PATCH, path + query, object.clone());
-        let response = send_for(client, object, request, |status| {
-            matches!(status, 0..=400 | 422)
+        let request = |path| apply_request(path, object);
+        let response = send_for(client, object, request, |r| {
+            matches!(r.status, 0..=400 | 422)
         })
         .await;
         let applied = response.and_then(|r| {
@@ -121,8 +193,8 @@ pub(crate) async fn delete(client: &Client, objects: &[Value]) -> Result<()> {
                 Value::Null,
             )
         };
-        let deleted = send_for(client, object, request, |status| {
-            matches!(status, 0..300 | 404)
+        let deleted = send_for(client, object, request, |r| {
+            matches!(r.status, 0..300 | 404)
         })
         .await;
         deleted.with_context(|| format!("cannot delete {}", describe(object)))?;
@@ -179,7 +251,10 @@ pub(crate) async fn wait_until_ready(
     image_hint: &str,
 ) -> Result<()> {
     let deadline = Instant::now() + timeout;
-    for object in objects {
+    let can_be_unready = |object: &&Value| {
+        matches!(str_at(object, "/apiVersion"), "apps/v1" | "batch/v1") || object["kind"] == "Pod"
+    };
+    for object in objects.iter().filter(can_be_unready) {
         let path = path_of(client, object).await?;
         while !is_ready(&client.get_path(&path).await?) {
             let problems = pod_problems(client).await?;

@@ -18,6 +18,11 @@ pub fn read(paths: &[PathBuf]) -> Result<Vec<Value>> {
 
 /// Like [`read`], but skips the documents that are not wanted, which need not be objects.
 pub fn read_matching(paths: &[PathBuf], is_wanted: fn(&Value) -> bool) -> Result<Vec<Value>> {
+    read_with(paths, &|document| is_wanted(document))
+}
+
+/// Like [`read_matching`], but `prepare` can also change a document before it is checked.
+pub fn read_with(paths: &[PathBuf], prepare: &dyn Fn(&mut Value) -> bool) -> Result<Vec<Value>> {
     let mut objects = Vec::new();
     for path in paths {
         let mut files = vec![path.clone()];
@@ -30,7 +35,7 @@ pub fn read_matching(paths: &[PathBuf], is_wanted: fn(&Value) -> bool) -> Result
         }
         for file in files {
             objects.extend(
-                read_file(&file, is_wanted)
+                read_file(&file, prepare)
                     .with_context(|| format!("cannot read {}", file.display()))?,
             );
         }
@@ -93,7 +98,7 @@ fn objects_in(mut document: Value) -> Vec<Value> {
     items
 }
 
-fn read_file(file: &Path, is_wanted: fn(&Value) -> bool) -> Result<Vec<Value>> {
+fn read_file(file: &Path, prepare: &dyn Fn(&mut Value) -> bool) -> Result<Vec<Value>> {
     let text = read_text(file)?;
     let text = kontiki_base::yaml::resolve_yaml_1_1(&text);
     let mut objects = Vec::new();
@@ -105,7 +110,7 @@ fn read_file(file: &Path, is_wanted: fn(&Value) -> bool) -> Result<Vec<Value>> {
             document => objects.extend(objects_in(document)),
         }
     }
-    objects.retain(is_wanted);
+    objects.retain_mut(prepare);
     for object in &objects {
         for field in ["/apiVersion", "/kind", "/metadata/name"] {
             ensure!(
