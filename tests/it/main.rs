@@ -36,6 +36,7 @@ mod metrics_reference;
 mod migration;
 mod networks;
 mod nodes;
+mod operator_search;
 mod operator_verdicts;
 mod pages;
 mod pod_certificates;

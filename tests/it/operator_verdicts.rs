@@ -22,7 +22,8 @@ touch "$KONTIKI_RUN_DIR/input"
 until test -e "$KONTIKI_RUN_DIR/done"; do sleep 0.3; done
 "#;
 
-const ACCOUNT: &str = "{apiVersion: v1, kind: ServiceAccount, metadata: {name: limited}}";
+const ACCOUNT: &str =
+    "{apiVersion: v1, kind: ServiceAccount, metadata: {name: limited, finalizers: [a.b/c]}}";
 const IDLE_SCENARIO: &str = "steps: [{run: 'true'}]";
 
 /// Runs a test that must not pass, and checks its output.
@@ -61,6 +62,29 @@ fn operator_that_reacts_to_no_step_is_vacuous() {
         IDLE_SCENARIO,
         "--faults down -- sh operator.sh",
         &["The operator wrote nothing in any step", "exit 3"],
+    );
+}
+
+#[test]
+fn until_that_needs_no_operator_is_vacuous() {
+    assert_verdict(
+        "steps: [{run: 'true', until: 'true'}]",
+        "--faults down -- sh operator.sh",
+        &["also succeeds without the operator", "exit 3"],
+    );
+}
+
+#[test]
+fn invalid_scenario_writes_a_failed_report() {
+    assert_verdict("steps: []", "-- true", &["it has no steps", "exit 2"]);
+}
+
+#[test]
+fn deletion_that_never_finishes_makes_the_test_invalid() {
+    assert_verdict(
+        "{setup: [account.yaml], steps: [{delete: account.yaml}, {apply: account.yaml}]}",
+        "--timeout 5s -- sh operator.sh",
+        &["limited is deleted, but waits for the finalizers", "exit 2"],
     );
 }
 

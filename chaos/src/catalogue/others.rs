@@ -35,6 +35,10 @@ pub(super) const OTHER_FAULTS: &[FaultInfo] = &[
         "execute a write, and kill the client before it gets the response").with_aliases(&["kill"]),
     fault("down", &[Client], &[Operator],
         "stop the operator before a step, and start it afterwards"),
+    fault("missed-state", &[Client], &[Operator],
+        "hide events from the operator until the objects have stopped changing"),
+    fault("time-travel", &[Client], &[Operator],
+        "one step later, restart the operator against a stale server that is back at a write"),
 
     fault("agent-pause", &[Node], &[External],
         "suspend a node agent with SIGSTOP; its containers keep running")

@@ -119,6 +119,12 @@ pub enum ChaosCommand {
         /// ID of the run
         id: String,
     },
+    /// Run an operator's command inside its namespaces
+    #[command(hide = true)]
+    PodInit {
+        /// Path of the file that describes the command
+        config: std::path::PathBuf,
+    },
     /// Revert one change to an external cluster
     #[command(hide = true)]
     Undo {
@@ -208,6 +214,7 @@ async fn dispatch(args: &ChaosArgs, config: &HarnessConfig) -> anyhow::Result<u8
             let id = id.clone();
             tokio::task::spawn_blocking(move || crate::real::run_watchdog(&id)).await?;
         }
+        ChaosCommand::PodInit { config } => return crate::operator::pod::init::run(config).await,
         ChaosCommand::Undo {
             what: kind,
             kubeconfig,

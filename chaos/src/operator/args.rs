@@ -1,6 +1,6 @@
 //! The arguments of `kontiki chaos operator`.
 
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,6 +23,29 @@ pub struct OperatorArgs {
     #[arg(long, value_name = "FILE", default_value = "scenario.yaml")]
     pub(super) scenario: PathBuf,
 
+    /// Instead of reading a scenario, create, change, delete and recreate these manifests
+    #[arg(long, value_name = "PATH", conflicts_with = "scenario")]
+    pub(super) samples: Option<PathBuf>,
+
+    /// With --samples: manifests to apply before the operator starts, such as CRDs. Can be repeated
+    #[arg(
+        long,
+        value_name = "PATH",
+        requires = "samples",
+        conflicts_with = "scenario"
+    )]
+    pub(super) setup: Vec<PathBuf>,
+
+    /// With --samples: the manifests that install the operator. The command runs in place of their
+    /// container, with its arguments, volumes, RBAC rules and webhooks. Can be repeated
+    #[arg(
+        long,
+        value_name = "PATH",
+        requires = "samples",
+        conflicts_with = "scenario"
+    )]
+    pub(super) operator: Vec<PathBuf>,
+
     /// The faults to try (see `kontiki chaos explain`) [default: all except error-429, error-503
     /// and api-delay]
     #[arg(
@@ -37,6 +60,10 @@ pub struct OperatorArgs {
     /// repeated
     #[arg(long, value_name = "KEY")]
     pub(super) fault: Vec<FaultKey>,
+
+    /// Of a step's calls with the same verb and resource, only this many get faults [default: all]
+    #[arg(long, value_name = "CALLS", conflicts_with = "fault")]
+    pub(super) depth: Option<NonZeroU32>,
 
     /// Continue after the first finding
     #[arg(long, conflicts_with = "fault")]
@@ -67,12 +94,12 @@ pub struct OperatorArgs {
     #[arg(long, value_name = "COUNT")]
     pub(super) jobs: Option<NonZeroUsize>,
 
-    /// Write report.json and junit.xml to this directory
+    /// Write report.html, report.json and junit.xml to this directory
     #[arg(long, value_name = "DIR")]
     pub(super) out: Option<PathBuf>,
 
     /// The command that starts the operator, with KUBECONFIG set. Omit it if the scenario has the
-    /// operator's manifests
+    /// operator's image
     #[arg(last = true, value_name = "COMMAND")]
     pub(super) command: Vec<String>,
 }
@@ -87,7 +114,15 @@ impl OperatorArgs {
     pub(super) fn reproduce(&self, faults: &[FaultKey]) -> String {
         let mut words: Vec<String> = ["kontiki", "chaos", "operator"].map(Into::into).into();
         let mut add = |flag: &str, value: String| words.extend([flag.to_owned(), value]);
-        add("--scenario", self.scenario.display().to_string());
+        for (flag, paths) in [("--setup", &self.setup), ("--operator", &self.operator)] {
+            for path in paths {
+                add(flag, path.display().to_string());
+            }
+        }
+        match &self.samples {
+            Some(samples) => add("--samples", samples.display().to_string()),
+            None => add("--scenario", self.scenario.display().to_string()),
+        }
         if self.settle != DEFAULT_SETTLE {
             add("--settle", self.settle.to_string());
         }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use super::fault::{FaultKey, is_work};
 use super::reference::{Reference, Symptom, SymptomKind};
 use super::report::{Case, Finding, last_lines};
-use super::trial::{Outcome, Test};
+use super::trial::{Mode, Outcome, Test};
 use crate::real::progress;
 
 #[derive(Clone, Copy)]
@@ -51,6 +51,7 @@ pub(super) fn to_finding(
         reproduce: test.args.reproduce(&outcome.hits),
         calls,
         log: outcome.log,
+        timeline: outcome.timeline,
     }
 }
 
@@ -62,13 +63,13 @@ async fn run_to_fault(
     schedule: &[FaultKey],
 ) -> Result<Option<Outcome>> {
     let failed_early = |outcome: &Outcome| outcome.hits.is_empty() && !outcome.symptoms.is_empty();
-    let mut outcome = test.run(Some(reference), schedule).await?;
+    let mut outcome = test.run(Mode::Faults(reference, schedule)).await?;
     if let Some(early) = outcome.take_if(|outcome| failed_early(outcome)) {
         progress::print_line(&format!(
             "warning: repeating a run that failed before its fault: {}",
             early.symptoms[0]
         ));
-        outcome = test.run(Some(reference), schedule).await?;
+        outcome = test.run(Mode::Faults(reference, schedule)).await?;
     }
     if let Some(early) = outcome.take_if(|outcome| failed_early(outcome)) {
         bail!(
@@ -129,7 +130,10 @@ async fn confirm(
     let Some(mut failed) = second.shared_with(&first) else {
         return Ok((first, NOT_REPEATED));
     };
-    let Some(control) = test.run_control(reference, failed.last_step()).await? else {
+    let Some(control) = test
+        .run(Mode::Control(reference, failed.last_step()))
+        .await?
+    else {
         return Ok((first, Confirmation::Cancelled));
     };
     let is_step_failure = |symptom: &Symptom| symptom.kind == SymptomKind::StepFailed;

@@ -1,7 +1,7 @@
 //! The faults of an operator test. Each is keyed to a step of the scenario and to an API call
 //! within that step, not to a time, so that it hits the same place in every run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -14,6 +14,9 @@ use kontiki_experiment::lease::{Call, ClientLease};
 
 use crate::catalogue;
 
+/// A watch fault of this length holds events back until its lease is deleted.
+const UNTIL_RELEASED: HumanDuration = HumanDuration::secs(3_600);
+
 /// The faults of the [`catalogue`] that the search tries, in that order. `api-error` is there once
 /// for each status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -22,6 +25,8 @@ pub(super) enum FaultKind {
     #[value(alias = "kill")]
     ClientKill,
     Down,
+    TimeTravel,
+    MissedState,
     #[value(name = "error-409")]
     Error409,
     WatchLag,
@@ -45,11 +50,17 @@ impl FaultKind {
         all.filter(|kind| *kind < Self::Error429).collect()
     }
 
-    /// Returns the API server's fault. `lag` is the length of those that take time.
-    fn api_fault(self, lag: Duration) -> Option<Fault> {
+    /// Returns the API server's faults. `lag` is the length of those that take time.
+    fn api_faults(self, lag: Duration) -> Vec<Fault> {
         let by = HumanDuration(lag);
-        Some(match self {
-            Self::Down => return None,
+        let fault = match self {
+            Self::Down => return Vec::new(),
+            Self::TimeTravel => {
+                return vec![Fault::StaleList {}, Fault::WatchLag { by: UNTIL_RELEASED }];
+            }
+            Self::MissedState => Fault::WatchExpired {
+                after: UNTIL_RELEASED,
+            },
             Self::LostResponse => Fault::LostResponse {},
             Self::ClientKill => Fault::ClientKill {},
             Self::Error409 => Fault::ApiError { code: 409 },
@@ -61,19 +72,57 @@ impl FaultKind {
             Self::WatchExpired => Fault::WatchExpired { after: by },
             Self::WatchCut => Fault::WatchCut {},
             Self::StaleList => Fault::StaleList {},
-        })
+        };
+        vec![fault]
     }
 
-    fn hits_one_call(self) -> bool {
+    /// Returns whether a key of this kind names one call.
+    pub(super) fn hits_one_call(self) -> bool {
         !matches!(
             self,
-            Self::Down | Self::WatchLag | Self::WatchExpired | Self::WatchCut | Self::StaleList
+            Self::Down
+                | Self::MissedState
+                | Self::WatchLag
+                | Self::WatchExpired
+                | Self::WatchCut
+                | Self::StaleList
         )
     }
 
+    /// Returns whether the fault holds events back until the harness ends it.
+    pub(super) fn holds_events(self) -> bool {
+        matches!(self, Self::MissedState | Self::TimeTravel)
+    }
+
     fn applies_to_verb(self, verb: &str) -> bool {
-        let fault = self.api_fault(Duration::ZERO);
-        fault.is_some_and(|fault| fault.applies_to_verb(verb))
+        if self == Self::TimeTravel {
+            return is_write(verb);
+        }
+        let faults = self.api_faults(Duration::ZERO);
+        faults.iter().any(|fault| fault.applies_to_verb(verb))
+    }
+
+    /// Returns the calls of a step that this fault can hit, numbered as the API server counts them.
+    pub(super) fn aims(self, calls: &[Call]) -> impl Iterator<Item = (Aim, &Call)> {
+        let needs_effect = matches!(
+            self,
+            Self::LostResponse | Self::ClientKill | Self::TimeTravel
+        );
+        let mut counts = BTreeMap::new();
+        calls
+            .iter()
+            .filter(move |call| is_work(call) && self.applies_to_verb(&call.verb))
+            .filter(move |call| !needs_effect || (call.code < 300 && !call.is_dry_run))
+            .map(move |call| {
+                let count = counts.entry((&call.verb, &call.resource)).or_insert(0);
+                *count += 1;
+                let aim = Aim::Call {
+                    verb: call.verb.clone(),
+                    resource: call.resource.clone(),
+                    number: *count,
+                };
+                (aim, call)
+            })
     }
 }
 
@@ -109,13 +158,21 @@ pub(super) struct FaultKey {
 pub(super) type Schedule = Vec<FaultKey>;
 
 impl FaultKey {
-    /// Returns the lease that injects the fault, without its user and TTL.
-    pub(super) fn lease(&self, lag: Duration) -> Option<ClientLease> {
+    /// Returns the leases that inject the fault, without their user and TTL. The fault has hit when
+    /// the first one has.
+    pub(super) fn leases(&self, lag: Duration) -> Vec<ClientLease> {
+        let faults = self.kind.api_faults(lag).into_iter();
+        faults.map(|fault| self.lease(fault)).collect()
+    }
+
+    fn lease(&self, fault: Fault) -> ClientLease {
         let mut lease = ClientLease {
-            fault: Some(self.kind.api_fault(lag)?),
+            fault: Some(fault),
             ..ClientLease::default()
         };
         match &self.aim {
+            // Its call only marks the time to go back to.
+            _ if self.kind == FaultKind::TimeTravel => {}
             Aim::Everything => {}
             Aim::Resource(resource) => lease.resources.push(resource.clone()),
             Aim::Call {
@@ -129,7 +186,7 @@ impl FaultKey {
                 lease.times = Some(1);
             }
         }
-        Some(lease)
+        lease
     }
 
     /// Says in a sentence what happens to the operator.
@@ -228,98 +285,33 @@ pub(super) fn is_work(call: &Call) -> bool {
 
 /// Returns whether a call failed with an error that is not part of an ordinary reconcile.
 pub(super) fn is_refused(call: &Call) -> bool {
-    call.code >= 400 && !matches!(call.code, 404 | 409 | 410 | 429)
-}
-
-/// Returns a key for each call of a step, except for refused writes: a fault there tests nothing.
-fn aims(calls: &[Call]) -> Vec<Aim> {
-    let mut counts = BTreeMap::new();
-    let number_call = |call: &'_ Call| {
-        let count = counts
-            .entry((call.verb.clone(), call.resource.clone()))
-            .or_insert(0);
-        *count += 1;
-        if is_write(&call.verb) && is_refused(call) {
-            return None;
-        }
-        Some(Aim::Call {
-            verb: call.verb.clone(),
-            resource: call.resource.clone(),
-            number: *count,
-        })
-    };
-    calls
-        .iter()
-        .filter(|call| is_work(call))
-        .filter_map(number_call)
-        .collect()
-}
-
-/// Returns the schedules to try, given the calls of each step in two runs without faults. A call
-/// that only one of the runs made gets no fault.
-pub(super) fn candidates(runs: [&[Vec<Call>]; 2], kinds: &[FaultKind]) -> Vec<Schedule> {
-    let all_calls = || runs[0].iter().flatten();
-    let watches = all_calls().filter(|call| call.verb == "watch");
-    let watched: BTreeSet<&str> = watches.map(|call| call.resource.as_str()).collect();
-    let accepts_stale_lists = all_calls().any(|call| call.accepts_stale);
-    let mut schedules = Vec::new();
-    for &kind in kinds.iter().collect::<BTreeSet<_>>() {
-        for (step, (calls, other_calls)) in runs[0].iter().zip(runs[1]).enumerate() {
-            let repeated: BTreeSet<Aim> = aims(other_calls).into_iter().collect();
-            let calls_for = |kind: FaultKind| {
-                let is_hit =
-                    |aim: &Aim| matches!(aim, Aim::Call { verb, .. } if kind.applies_to_verb(verb));
-                let mut aims = aims(calls);
-                aims.retain(|aim| repeated.contains(aim) && is_hit(aim));
-                aims
-            };
-            let key = |kind, aim| FaultKey { kind, step, aim };
-            let alone = |aim| vec![key(kind, aim)];
-            match kind {
-                _ if kind.hits_one_call() => {
-                    schedules.extend(calls_for(kind).into_iter().map(alone))
-                }
-                _ if step == 0 => {}
-                FaultKind::Down => schedules.push(alone(Aim::Everything)),
-                _ if watched.is_empty() => {}
-                FaultKind::WatchLag => {
-                    let resources = written_resources(calls)
-                        .into_iter()
-                        .filter(|r| watched.contains(r));
-                    schedules.extend(resources.map(|r| alone(Aim::Resource(r.to_owned()))));
-                }
-                // An operator lists when it starts, and the lag keeps its cache stale for a while.
-                FaultKind::StaleList if accepts_stale_lists => {
-                    schedules.extend(calls_for(FaultKind::ClientKill).into_iter().map(|aim| {
-                        let lag = key(FaultKind::WatchLag, Aim::Everything);
-                        vec![
-                            key(FaultKind::ClientKill, aim),
-                            key(kind, Aim::Everything),
-                            lag,
-                        ]
-                    }));
-                }
-                FaultKind::StaleList => {}
-                _ => schedules.push(alone(Aim::Everything)),
-            }
-        }
+    match call.code {
+        // The namespace or the CRD is missing.
+        404 => call.verb == "create" && !call.resource.contains('/'),
+        ..400 | 409 | 410 | 429 => false,
+        _ => true,
     }
-    schedules
-}
-
-/// Returns the resources that the calls write to, without subresources.
-fn written_resources(calls: &[Call]) -> BTreeSet<&str> {
-    let writes = calls
-        .iter()
-        .filter(|call| is_work(call) && is_write(&call.verb));
-    writes
-        .filter_map(|call| call.resource.split('/').next())
-        .collect()
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
+
+    /// Parses a list such as `200 list pods, 409 create pods NAME`.
+    pub(crate) fn calls(list: &str) -> Vec<Call> {
+        let parse = |text: &str| {
+            let words: Vec<&str> = text.split(' ').collect();
+            Call {
+                code: words[0].parse().unwrap(),
+                verb: words[1].to_owned(),
+                resource: words[2].to_owned(),
+                name: words.get(3).copied().unwrap_or_default().to_owned(),
+                streams_list: words[1] == "list",
+                ..Call::default()
+            }
+        };
+        list.split(", ").map(parse).collect()
+    }
 
     #[test]
     fn kinds_match_the_catalogue_and_keep_their_released_names() {
@@ -336,6 +328,8 @@ mod tests {
             "client-kill@0:patch:widgets.example.com/status:2",
             "watch-lag@1:pods",
             "down@3",
+            "missed-state@2:pods",
+            "time-travel@3:delete:pods:1",
         ] {
             assert_eq!(text.parse::<FaultKey>().unwrap().to_string(), text);
         }
@@ -351,55 +345,5 @@ mod tests {
             let error = text.parse::<FaultKey>().unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");
         }
-    }
-
-    #[test]
-    fn every_call_that_both_runs_made_gets_the_faults_that_apply_to_it() {
-        let calls = |list: &[&str]| -> Vec<Call> {
-            let pairs = list.iter().filter_map(|text| text.split_once(' '));
-            pairs
-                .map(|(verb, resource)| Call {
-                    verb: verb.into(),
-                    resource: resource.into(),
-                    ..Call::default()
-                })
-                .collect()
-        };
-        let start = calls(&[
-            "list pods",
-            "watch pods",
-            "update leases.coordination.k8s.io",
-        ]);
-        let first = [
-            start.clone(),
-            calls(&["create pods", "create events", "patch pods", "patch pods"]),
-        ];
-        let second = [
-            start,
-            calls(&["create pods", "create events", "patch pods"]),
-        ];
-        let schedules = candidates([&first, &second], &FaultKind::defaults());
-        let keys: Vec<String> = schedules
-            .iter()
-            .flatten()
-            .map(ToString::to_string)
-            .collect();
-        assert_eq!(
-            keys,
-            [
-                "lost-response@1:create:pods:1",
-                "lost-response@1:patch:pods:1",
-                "client-kill@1:create:pods:1",
-                "client-kill@1:patch:pods:1",
-                "down@1",
-                "error-409@1:patch:pods:1",
-                "watch-lag@1:pods",
-                "watch-expired@1",
-                "watch-cut@1",
-                "error-500@0:list:pods:1",
-                "error-500@1:create:pods:1",
-                "error-500@1:patch:pods:1",
-            ]
-        );
     }
 }

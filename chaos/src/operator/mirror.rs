@@ -13,6 +13,8 @@ use serde_json::Value;
 use tonic::transport::{Channel, Endpoint};
 
 use super::snapshot;
+use crate::check::kube::str_at;
+use crate::manifests::{describe, namespace_of};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -33,10 +35,10 @@ impl Mirror {
         })
     }
 
+    /// Reads the keys from the first of all objects up to the request's `range_end`.
     async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse> {
         let request = RangeRequest {
             key: Bytes::from_static(b"/registry/"),
-            range_end: Bytes::from_static(b"/registry0"),
             ..request
         };
         let response = self.store.range(request).await;
@@ -45,28 +47,32 @@ impl Mirror {
             .into_inner())
     }
 
-    /// Catches up with the store, and returns whether anything may have changed.
-    pub(super) async fn refresh(&mut self) -> Result<bool> {
-        let min_mod_revision = self.revision + 1;
-        let written = self
-            .range(RangeRequest {
-                min_mod_revision,
-                ..RangeRequest::default()
-            })
-            .await?;
-        let revision = written.header.map_or(0, |header| header.revision);
+    /// Catches up with the store, and returns the kinds of the objects that have changed.
+    pub(super) async fn refresh(&mut self) -> Result<BTreeSet<String>> {
+        let header = self.range(RangeRequest::default()).await?.header;
+        let revision = header.map_or(0, |header| header.revision);
         if revision == self.revision {
-            return Ok(false);
+            return Ok(BTreeSet::new());
         }
-        let all = self
-            .range(RangeRequest {
-                revision,
-                keys_only: true,
-                ..RangeRequest::default()
-            })
-            .await?;
+        let everything = RangeRequest {
+            range_end: Bytes::from_static(b"/registry0"),
+            revision,
+            ..RangeRequest::default()
+        };
+        let written = RangeRequest {
+            min_mod_revision: self.revision + 1,
+            ..everything.clone()
+        };
+        let written = self.range(written).await?;
+        let all = RangeRequest {
+            keys_only: true,
+            ..everything
+        };
+        let all = self.range(all).await?;
         let keys: BTreeSet<Bytes> = all.kvs.into_iter().map(|kv| kv.key).collect();
-        self.objects.retain(|key, _| keys.contains(key));
+        let kind_of = |object: &Value| str_at(object, "/kind").to_owned();
+        let deleted = self.objects.extract_if(.., |key, _| !keys.contains(key));
+        let mut changed: BTreeSet<String> = deleted.map(|(_, object)| kind_of(&object)).collect();
         // The servers also keep records there that are not objects, such as signing keys.
         for kv in written
             .kvs
@@ -76,13 +82,25 @@ impl Mirror {
             let object = serde_json::from_slice(&kv.value)
                 .with_context(|| format!("cannot read {}", String::from_utf8_lossy(&kv.key)))?;
             if snapshot::is_compared(&object) {
+                changed.insert(kind_of(&object));
                 self.objects.insert(kv.key, object);
             } else {
-                self.objects.remove(&kv.key);
+                changed.extend(self.objects.remove(&kv.key).as_ref().map(kind_of));
             }
         }
         self.revision = revision;
-        Ok(true)
+        Ok(changed)
+    }
+
+    /// Returns the stored objects that these manifests describe.
+    pub(super) fn find(&self, manifests: &[Value]) -> impl Iterator<Item = &Value> {
+        self.objects.values().filter(move |stored| {
+            manifests.iter().any(|manifest| {
+                let namespace = stored["metadata"]["namespace"].as_str();
+                describe(manifest) == describe(stored)
+                    && namespace.is_none_or(|namespace| namespace == namespace_of(manifest))
+            })
+        })
     }
 
     pub(super) fn objects(&self) -> Vec<&Value> {

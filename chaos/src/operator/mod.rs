@@ -1,25 +1,33 @@
 //! `kontiki chaos operator`: runs the user's scenario without faults, and then once for each fault
 //! at each of the operator's API calls. Every run must lead to the same objects.
 //!
-//! - [`args`], `scenario`: the command line and the scenario file.
-//! - `fault`: the faults, and which ones to try for the recorded calls.
+//! - [`args`], `scenario`, `samples`: the command line, and the scenario from a file or samples.
+//! - `setup`: leaves out the manifests that cannot work in a test cluster.
+//! - `fault`, `candidates`: the faults, and which ones to try for the recorded calls.
 //! - `search`: the order of the runs. `work` checks that the operator works without faults.
 //! - `examine`: tries one schedule, and confirms and shrinks its failure.
 //! - `trial`: one run in a new cluster. `process` runs the operator, and `step` the scenario.
+//! - [`pod`]: gives the operator's command what its container would have.
 //! - `mirror`, `snapshot`, `reference`: read the objects, normalize them, and compare them.
-//! - `report`: the results.
+//! - `report`, `page`, `timeline`: the results.
 
 pub mod args;
+mod candidates;
 mod examine;
 mod fault;
 mod mirror;
+mod page;
+pub mod pod;
 mod process;
 mod reference;
 mod report;
+mod samples;
 mod scenario;
 mod search;
+mod setup;
 mod snapshot;
 mod step;
+mod timeline;
 mod trial;
 mod work;
 
@@ -30,6 +38,7 @@ use self::args::OperatorArgs;
 use self::report::Report;
 use self::scenario::Scenario;
 use self::trial::Test;
+use crate::real::progress;
 use crate::verdict::{CommandResult, Verdict};
 
 /// Runs the test, and prints its findings.
@@ -37,17 +46,31 @@ use crate::verdict::{CommandResult, Verdict};
 /// # Errors
 /// Fails if the scenario is invalid or does not work without faults.
 pub async fn run(args: &OperatorArgs) -> Result<CommandResult> {
-    let scenario = Scenario::load(&args.scenario)?;
-    check_args(args, &scenario)?;
     if let Some(dir) = &args.out {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        crate::report::files::remove_history_and_reports(dir)?;
     }
+    let loaded = load_scenario(args).and_then(|s| check_args(args, &s).map(|()| s));
+    if let (Err(error), Some(dir)) = (&loaded, &args.out) {
+        let report = Report {
+            error: Some(format!("{error:#}")),
+            ..Report::default()
+        };
+        report.write(dir)?;
+    }
+    let scenario = loaded?;
     let test = Test {
         args,
         scenario: &scenario,
         is_cancelled: tokio::sync::watch::Sender::new(false),
+        runs: 0.into(),
     };
-    let mut report = Report::default();
+    let start = tokio::time::Instant::now();
+    let steps = 0..=scenario.steps.len();
+    let mut report = Report {
+        steps: steps.map(|step| scenario.describe_step(step)).collect(),
+        ..Report::default()
+    };
     let mut search = Box::pin(search::run(&test, &mut report));
     let (result, is_interrupted) = tokio::select! {
         biased;
@@ -58,11 +81,14 @@ pub async fn run(args: &OperatorArgs) -> Result<CommandResult> {
         result = &mut search => (result, false),
     };
     drop(search);
+    report.runs = test.runs.get();
+    report.seconds = start.elapsed().as_secs_f64();
     report.is_interrupted = is_interrupted;
     report.error = result.as_ref().err().map(|error| format!("{error:#}"));
     print_findings(&report, args.all);
     if let Some(dir) = &args.out {
         report.write(dir)?;
+        println!("report: {}", dir.join("report.html").display());
     }
     if let Err(error) = result {
         // Ctrl-C also reaches the commands that start and stop clusters, and makes them fail.
@@ -75,13 +101,30 @@ pub async fn run(args: &OperatorArgs) -> Result<CommandResult> {
     report.to_result()
 }
 
+fn load_scenario(args: &OperatorArgs) -> Result<Scenario> {
+    let Some(samples) = &args.samples else {
+        return Scenario::load(&args.scenario);
+    };
+    let text = samples::scenario(samples, &args.setup, &args.operator)?;
+    let scenario = Scenario::parse(&std::path::absolute(&args.scenario)?, &text)?;
+    progress::print_line(&format!(
+        "the scenario, which you can save and extend:\n\n{text}"
+    ));
+    Ok(scenario)
+}
+
 fn check_args(args: &OperatorArgs, scenario: &Scenario) -> Result<()> {
     match (args.command.is_empty(), scenario.workloads.is_empty()) {
         (true, true) => bail!(
-            "give the operator's command after `--`, or its manifests in the scenario's `operator`"
+            "give the operator's command after `--`, or the scenario's `operator` and `images`"
         ),
-        (false, false) => bail!("give either a command or the scenario's `operator`, not both"),
+        (false, false) => bail!(
+            "with `operator` and `images`, the operator runs from its image; remove the command"
+        ),
         _ => {}
+    }
+    if scenario.pod.is_some() {
+        pod::preflight()?;
     }
     let steps = scenario.steps.len();
     if let Some(fault) = args.fault.iter().find(|fault| fault.step > steps) {

@@ -20,6 +20,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
+use super::pod::LocalPod;
 use super::scenario::{Scenario, ServiceAccount};
 use crate::check::kube::str_at;
 use crate::manifests;
@@ -109,11 +110,12 @@ pub(super) struct Operator<'a> {
     env: CommandEnv,
     log: PathBuf,
     process: Option<ProcessGroup>,
+    pub(super) pod: Option<LocalPod<'a>>,
     kills: u32,
 }
 
 impl<'a> Operator<'a> {
-    /// Prepares the operator's identity. The scenario's setup must have been applied.
+    /// Applies the scenario's setup, and prepares the operator's identity.
     pub(super) async fn prepare(
         cluster: &EphemeralCluster,
         client: &Client,
@@ -121,6 +123,12 @@ impl<'a> Operator<'a> {
         command: &'a [String],
         run_dir: &Path,
     ) -> Result<Self> {
+        let mut setup = scenario.setup.clone();
+        let dir = cluster.dir();
+        let new_pod =
+            |template| LocalPod::new(template, client.clone(), cluster.api, dir, &mut setup);
+        let mut pod = scenario.pod.as_ref().map(new_pod).transpose()?;
+        manifests::apply(client, &setup).await?;
         let account = match &scenario.service_account {
             Some(account) => account.clone(),
             None => create_admin_account(client).await?,
@@ -129,6 +137,9 @@ impl<'a> Operator<'a> {
         if !command.is_empty() {
             let token = request_token(client, &account).await?;
             std::fs::write(&kubeconfig, render_kubeconfig(cluster, &account, &token))?;
+            if let Some(pod) = &mut pod {
+                pod.mount_credentials(&token, &cluster.ca_pem)?;
+            }
         }
         Ok(Self {
             client: client.clone(),
@@ -141,6 +152,7 @@ impl<'a> Operator<'a> {
             },
             log: cluster.dir().join("operator.log"),
             process: None,
+            pod,
             kills: 0,
         })
     }
@@ -153,7 +165,11 @@ impl<'a> Operator<'a> {
         if self.command.is_empty() {
             return manifests::apply(&self.client, &self.scenario.workloads).await;
         }
-        let words: Vec<&str> = self.command.iter().map(String::as_str).collect();
+        let command = match &mut self.pod {
+            Some(pod) => Box::pin(pod.wrap(self.command)).await?,
+            None => self.command.to_vec(),
+        };
+        let words: Vec<&str> = command.iter().map(String::as_str).collect();
         self.process = Some(ProcessGroup::spawn(
             &words,
             Path::new("."),
@@ -190,6 +206,28 @@ impl<'a> Operator<'a> {
             let id = format!("operator-{}-{}", self.kills, pod.uid);
             kill_containers(&self.client, &id, &pod, None).await?;
         }
+        Ok(())
+    }
+
+    /// Releases a Lease that the operator held when it ended, as if it had expired. That saves its
+    /// successor the wait.
+    pub(super) async fn release_lease(&self, namespace: &str, name: &str) -> Result<()> {
+        let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}");
+        let mut response = self
+            .client
+            .send(&Request::get(&path), REQUEST_TIMEOUT)
+            .await?;
+        if response.is_success() {
+            let mut lease: Value = serde_json::from_slice(&response.body)?;
+            lease["spec"]["holderIdentity"] = Value::Null;
+            let update = Request::new(Method::PUT, path, lease);
+            response = self.client.send(&update, REQUEST_TIMEOUT).await?;
+        }
+        ensure!(
+            matches!(response.status, 200 | 404 | 409),
+            "cannot release the operator's Lease: {}",
+            response.message()
+        );
         Ok(())
     }
 

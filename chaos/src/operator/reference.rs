@@ -3,7 +3,7 @@
 //! The reference is built from two runs without faults. What differs between those two is random,
 //! such as a generated password, and is left out of comparisons.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use kontiki_control::plural::counted;
@@ -23,6 +23,7 @@ pub(super) enum SymptomKind {
     StuckFinalizer,
     Leak,
     Missing,
+    Deleted,
     Differs,
     StepFailed,
 }
@@ -46,6 +47,16 @@ impl Symptom {
         }
     }
 
+    /// The object was deleted although nothing had changed. It may have been created again, but a
+    /// volume's data or a pod's state is lost.
+    pub(super) fn deleted(identity: &Identity) -> Self {
+        Self {
+            kind: SymptomKind::Deleted,
+            message: format!("{identity} was deleted after the step was complete"),
+            subject: without_name(identity).to_string(),
+        }
+    }
+
     /// Returns whether the symptoms of another run include this one.
     pub(super) fn is_among(&self, others: &[Self]) -> bool {
         others
@@ -63,6 +74,7 @@ impl fmt::Display for Symptom {
             SymptomKind::StuckFinalizer => "stuck finalizer",
             SymptomKind::Leak => "leak",
             SymptomKind::Missing => "missing",
+            SymptomKind::Deleted => "deleted",
             SymptomKind::Differs => "differs",
             SymptomKind::StepFailed => "step failed",
         };
@@ -73,9 +85,10 @@ impl fmt::Display for Symptom {
 /// What differs between runs without faults.
 #[derive(Default)]
 struct Noise {
-    /// Objects with random names, by [`without_name`]. They are only counted.
+    /// Objects with random names, by [`without_name`]. Several of them are only counted, because
+    /// nothing says which of them belong together.
     random_names: BTreeSet<Identity>,
-    fields: BTreeSet<(Identity, String)>,
+    fields: BTreeMap<Identity, BTreeSet<String>>,
 }
 
 fn without_name(identity: &Identity) -> Identity {
@@ -115,7 +128,7 @@ impl Reference {
                     .symmetric_difference(&second)
                     .map(without_name)
                     .collect(),
-                fields: BTreeSet::new(),
+                fields: BTreeMap::new(),
             },
             known: &first & &second,
             steps: Vec::new(),
@@ -127,11 +140,8 @@ impl Reference {
                     .iter()
                     .zip(second.get(&identity).into_iter().flatten())
                 {
-                    let paths = differing_paths(left, right).into_iter();
-                    reference
-                        .noise
-                        .fields
-                        .extend(paths.map(|path| (identity.clone(), path.clone())));
+                    let noise = reference.noise.fields.entry(identity.clone()).or_default();
+                    noise.extend(differing_paths(left, right).into_iter().cloned());
                 }
             }
         }
@@ -154,25 +164,22 @@ impl Reference {
             let nameless = without_name(identity);
             let has_random_name =
                 !self.known.contains(identity) && self.noise.random_names.contains(&nameless);
-            let is_kept = |path: &String| {
-                path == DELETION_FIELD
-                    || !(has_random_name
-                        || self
-                            .noise
-                            .fields
-                            .contains(&(identity.clone(), path.clone())))
+            let identity = if has_random_name {
+                nameless
+            } else {
+                identity.clone()
             };
-            let group = result
-                .entry(if has_random_name {
-                    nameless
-                } else {
-                    identity.clone()
-                })
-                .or_default();
-            for object in objects {
-                let mut object = object.clone();
-                object.retain(|path, _| is_kept(path));
-                group.push(object);
+            let group = result.entry(identity).or_default();
+            group.extend(objects.iter().cloned());
+        }
+        for (identity, group) in &mut result {
+            let is_only_counted = group.len() > 1 && self.noise.random_names.contains(identity);
+            let noise = self.noise.fields.get(identity);
+            let is_random = |path: &String| noise.is_some_and(|paths| paths.contains(path));
+            for object in group.iter_mut() {
+                object.retain(|path, _| {
+                    path == DELETION_FIELD || !(is_only_counted || is_random(path))
+                });
             }
             group.sort();
         }
@@ -185,12 +192,10 @@ impl Reference {
             .noise
             .random_names
             .iter()
-            .map(|identity| format!("{identity}: all but their number"));
-        let fields = self
-            .noise
-            .fields
-            .iter()
-            .map(|(identity, path)| format!("{identity}: {path}"));
+            .map(|identity| format!("{identity}: all but their number, if there are several"));
+        let fields = self.noise.fields.iter().flat_map(|(identity, paths)| {
+            paths.iter().map(move |path| format!("{identity}: {path}"))
+        });
         names.chain(fields).collect()
     }
 
@@ -356,6 +361,9 @@ mod tests {
             Reference::new([&snapshot_of(&run("aa")), &snapshot_of(&run("bb"))]).unwrap();
         let mut third = run("cc");
         assert_eq!(symptoms(&reference, &third), [""; 0]);
+        third[1]["data"] = json!({"size": "2"});
+        let differs = r#"differs: ConfigMap *: data.size is "2" instead of unset"#;
+        assert_eq!(symptoms(&reference, &third), [differs]);
         third.push(object(json!({"name": "dd"}), Value::Null));
         assert_eq!(
             symptoms(&reference, &third),

@@ -1,21 +1,23 @@
 //! The results of an operator test: on the terminal, as JSON and as JUnit XML.
 
 use std::fmt;
-use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use kontiki_experiment::lease::Call;
 use serde::Serialize;
 
 use super::fault::Schedule;
 use super::reference::{Symptom, SymptomKind};
+use super::timeline::{Timeline, describe_call};
 use crate::report::junit::{self, Status};
 use crate::verdict::{CommandResult, Verdict};
 
 const MAX_PRINTED_SYMPTOMS: usize = 8;
 const MAX_PRINTED_CALLS: usize = 12;
+const CALLS_BEFORE_FAULT: usize = 3;
 const MAX_PRINTED_LOG_LINES: usize = 6;
 const MAX_PRINTED_LINE_CHARS: usize = 200;
+const INTERRUPTED: &str = "The test was interrupted.";
 const TOO_FEW_HITS: &str = "Too few faults hit a call. If the operator is slow, raise --settle or \
     give the steps an `until`.";
 const ONLY_UNCONFIRMED: &str = "No finding was confirmed. Look for a race in the operator, or lower \
@@ -24,6 +26,15 @@ const ONLY_UNCONFIRMED: &str = "No finding was confirmed. Look for a race in the
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
+    /// The description of each step, beginning with step 0.
+    pub(super) steps: Vec<String>,
+    /// The number of clusters that were started, including those for confirmations.
+    pub(super) runs: usize,
+    /// The duration of the whole test.
+    pub(super) seconds: f64,
+    /// A run without faults.
+    #[serde(skip)]
+    pub(super) timeline: Timeline,
     /// The operator's calls in each step of a run without faults.
     pub(super) calls: Vec<Vec<Call>>,
     /// What is not compared because it differs between runs without faults.
@@ -92,6 +103,8 @@ pub(super) struct Finding {
     /// The operator's calls in the step.
     pub(super) calls: Vec<Call>,
     pub(super) log: String,
+    #[serde(skip)]
+    pub(super) timeline: Timeline,
 }
 
 /// Returns the last lines of a log, indented.
@@ -111,6 +124,40 @@ pub(super) fn last_lines(log: &str) -> String {
 }
 
 impl Finding {
+    /// If not all calls fit, leaves out lists: an operator makes dozens when it restarts.
+    fn calls_to_print(&self) -> impl Iterator<Item = &Call> {
+        let is_short = self.calls.len() <= MAX_PRINTED_CALLS;
+        let fault = self.calls.iter().position(|call| call.fault.is_some());
+        let fault = fault.filter(|_| !is_short).unwrap_or(0);
+        let calls = self.calls.iter().enumerate();
+        calls
+            .skip(fault.saturating_sub(CALLS_BEFORE_FAULT))
+            .filter(move |(index, call)| is_short || *index == fault || call.verb != "list")
+            .map(|(_, call)| call)
+            .take(MAX_PRINTED_CALLS)
+    }
+
+    /// Returns why the finding is not confirmed, and what to do if it is harmless.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if let Some(reason) = self.unconfirmed_reason {
+            notes.push(format!("unconfirmed: {reason}"));
+        } else if self.is_confirmed.is_none() {
+            notes.push("not repeated: --fault runs once".to_owned());
+        }
+        let advice = match self.symptoms.first().map(|symptom| symptom.kind) {
+            Some(SymptomKind::Differs) => {
+                "if a difference is harmless, add KIND:FIELD to the scenario's `ignore`"
+            }
+            Some(SymptomKind::HotLoop) => {
+                "if the operator is meant to poll this often, raise --hot-loop"
+            }
+            _ => return notes,
+        };
+        notes.push(advice.to_owned());
+        notes
+    }
+
     pub(super) fn label(&self) -> &'static str {
         if self.unconfirmed_reason.is_some() {
             "UNCONFIRMED"
@@ -138,38 +185,16 @@ impl fmt::Display for Finding {
             writeln!(f, "    {fault}")?;
         }
         if !self.calls.is_empty() {
-            writeln!(f, "  the operator's first calls in this step:")?;
+            writeln!(f, "  the operator's calls around the fault:")?;
         }
-        for call in self.calls.iter().take(MAX_PRINTED_CALLS) {
-            let text = format!(
-                "{} {} {} {}",
-                call.code, call.verb, call.resource, call.name
-            );
-            let marker = if call.fault.is_some() {
-                "  <- fault"
-            } else {
-                ""
-            };
-            writeln!(f, "    {}{marker}", text.trim_end())?;
+        for call in self.calls_to_print() {
+            writeln!(f, "    {}", describe_call(call))?;
         }
         if !self.log.trim().is_empty() {
             write!(f, "  the end of its log:\n{}", last_lines(&self.log))?;
         }
-        if let Some(reason) = self.unconfirmed_reason {
-            writeln!(f, "  unconfirmed: {reason}")?;
-        } else if self.is_confirmed.is_none() {
-            writeln!(f, "  not repeated: --fault runs once")?;
-        }
-        match self.symptoms.first().map(|symptom| symptom.kind) {
-            Some(SymptomKind::Differs) => writeln!(
-                f,
-                "  if a difference is harmless, add KIND:FIELD to the scenario's `ignore`"
-            )?,
-            Some(SymptomKind::HotLoop) => writeln!(
-                f,
-                "  if the operator is meant to poll this often, raise --hot-loop"
-            )?,
-            _ => {}
+        for note in self.notes() {
+            writeln!(f, "  {note}")?;
         }
         writeln!(f, "  reproduce: {}", self.reproduce)
     }
@@ -234,7 +259,7 @@ impl Report {
         Some(if self.count("FAILED") > 0 {
             return None;
         } else if self.is_interrupted {
-            (Verdict::Invalid, "The test was interrupted.".to_owned())
+            (Verdict::Invalid, INTERRUPTED.to_owned())
         } else if let Some(error) = &self.error {
             (Verdict::Invalid, error.clone())
         } else if self.count("UNCONFIRMED") > 0 {
@@ -246,6 +271,16 @@ impl Report {
         } else {
             return None;
         })
+    }
+
+    /// Returns why the test is inconclusive, or why it ended early after a violation.
+    pub(super) fn reasons(&self) -> Vec<String> {
+        match self.inconclusive() {
+            Some((Verdict::Vacuous, reasons)) => reasons.lines().map(str::to_owned).collect(),
+            Some((_, reason)) => vec![reason],
+            None if self.is_interrupted => vec![INTERRUPTED.to_owned()],
+            None => self.error.iter().cloned().collect(),
+        }
     }
 
     pub(super) fn verdict(&self) -> Verdict {
@@ -277,7 +312,7 @@ impl Report {
         }
     }
 
-    fn render_junit(&self) -> String {
+    pub(super) fn render_junit(&self) -> String {
         let coverage = self.inconclusive().map(|(verdict, reason)| junit::Case {
             name: "coverage".into(),
             seconds: None,
@@ -302,19 +337,6 @@ impl Report {
 
     pub(super) fn to_result(&self) -> Result<CommandResult> {
         Ok(self.verdict().with(serde_json::to_value(self)?))
-    }
-
-    pub(super) fn write(&self, dir: &Path) -> Result<()> {
-        let json = self.to_result()?.json;
-        for (name, text) in [
-            ("report.json", format!("{json:#}\n")),
-            ("junit.xml", self.render_junit()),
-        ] {
-            let path = dir.join(name);
-            std::fs::write(&path, text)
-                .with_context(|| format!("cannot write {}", path.display()))?;
-        }
-        Ok(())
     }
 }
 

@@ -8,6 +8,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::fault::FaultKey;
+use super::pod::{Template, certificates};
+use super::setup::remove_unusable;
 use crate::check::kube::str_at;
 use crate::manifests;
 
@@ -32,6 +34,7 @@ struct ScenarioFile {
 #[serde(deny_unknown_fields)]
 struct StepFile {
     apply: Option<PathBuf>,
+    change: Option<PathBuf>,
     delete: Option<PathBuf>,
     run: Option<String>,
     until: Option<String>,
@@ -46,6 +49,8 @@ pub(super) struct Scenario {
     pub(super) images: Vec<PathBuf>,
     /// The Deployments and StatefulSets that run the operator, unless a command does.
     pub(super) workloads: Vec<Value>,
+    /// The pod in whose place the command runs, if there are manifests but no images.
+    pub(super) pod: Option<Template>,
     /// The operator's identity. Without one, it gets a ServiceAccount with all rights.
     pub(super) service_account: Option<ServiceAccount>,
     pub(super) steps: Vec<Step>,
@@ -53,6 +58,8 @@ pub(super) struct Scenario {
     pub(super) ignore: Vec<String>,
     /// Faults that the search does not try.
     pub(super) skip: Vec<FaultKey>,
+    /// The parts of the manifests that have no effect.
+    pub(super) warnings: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +78,7 @@ pub(super) struct Step {
 
 pub(super) enum Action {
     Apply(Vec<Value>),
+    Change(Vec<Value>),
     Delete(Vec<Value>),
     Run(String),
 }
@@ -84,25 +92,20 @@ fn resolve_all(file: &Path, paths: &[PathBuf]) -> Result<Vec<PathBuf>> {
 
 impl Step {
     fn load(file: &Path, step: StepFile) -> Result<Self> {
-        let read = |path: &Path| {
-            let objects = manifests::read(&[manifests::resolve(file, path)?])?;
+        let read = |verb: &str, path: PathBuf, action: fn(Vec<Value>) -> Action| {
+            let objects = manifests::read(&[manifests::resolve(file, &path)?])?;
             ensure!(!objects.is_empty(), "{} has no objects", path.display());
-            Ok(objects)
+            Ok((format!("{verb} {}", path.display()), action(objects)))
         };
-        let (label, action) = match (step.apply, step.delete, step.run) {
-            (Some(path), None, None) => (
-                format!("apply {}", path.display()),
-                Action::Apply(read(&path)?),
-            ),
-            (None, Some(path), None) => (
-                format!("delete {}", path.display()),
-                Action::Delete(read(&path)?),
-            ),
-            (None, None, Some(command)) => (
+        let (label, action) = match (step.apply, step.change, step.delete, step.run) {
+            (Some(path), None, None, None) => read("apply", path, Action::Apply)?,
+            (None, Some(path), None, None) => read("change", path, Action::Change)?,
+            (None, None, Some(path), None) => read("delete", path, Action::Delete)?,
+            (None, None, None, Some(command)) => (
                 format!("run {}", command.trim().lines().next().unwrap_or_default()),
                 Action::Run(command),
             ),
-            _ => bail!("a step needs exactly one of apply, delete and run"),
+            _ => bail!("a step needs exactly one of apply, change, delete and run"),
         };
         Ok(Self {
             label,
@@ -143,7 +146,7 @@ impl Scenario {
     pub(super) fn load(path: &Path) -> Result<Self> {
         let text = settings_file::read(path).with_context(|| {
             format!(
-                "cannot read the scenario {}; name yours with --scenario",
+                "cannot read the scenario {}; name yours with --scenario, or use --samples",
                 path.display()
             )
         })?;
@@ -151,7 +154,8 @@ impl Scenario {
             .with_context(|| format!("invalid scenario {}", path.display()))
     }
 
-    fn parse(path: &Path, text: &str) -> Result<Self> {
+    /// The paths in `text` are relative to the file `path`.
+    pub(super) fn parse(path: &Path, text: &str) -> Result<Self> {
         let file: ScenarioFile = settings_file::parse_yaml(text)?.context("it is empty")?;
         ensure!(!file.steps.is_empty(), "it has no steps");
         let mut service_account = file
@@ -166,12 +170,9 @@ impl Scenario {
                     .is_none_or(|own| *own == ServiceAccount::of_workload(object))
         };
         let operator = manifests::read(&resolve_all(path, &file.operator)?)?;
-        let (workloads, others): (Vec<_>, Vec<_>) = operator.into_iter().partition(is_operator);
+        let (mut workloads, others): (Vec<_>, Vec<_>) = operator.into_iter().partition(is_operator);
+        let mut pod = None;
         if !file.operator.is_empty() {
-            ensure!(
-                !file.images.is_empty(),
-                "with `operator`, list its image archive in `images`"
-            );
             let first = workloads
                 .first()
                 .context("`operator` has no Deployment or StatefulSet that runs it")?;
@@ -183,10 +184,23 @@ impl Scenario {
                 "`operator` has workloads with different ServiceAccounts; name the one to test \
                  in `serviceaccount`"
             );
+            if file.images.is_empty() {
+                ensure!(
+                    workloads.len() == 1,
+                    "`operator` has several workloads, and a command can replace only one; move \
+                     the others to `setup`"
+                );
+                pod = Some(Template::of_workload(&workloads.remove(0), &own.namespace)?);
+            }
             service_account = Some(own);
         }
         let mut setup = manifests::read(&resolve_all(path, &file.setup)?)?;
         setup.extend(others);
+        let mut warnings = remove_unusable(&mut setup, !file.images.is_empty());
+        if let Some(pod) = &pod {
+            certificates::issue(&mut setup)?;
+            warnings.extend(pod.warnings());
+        }
         let load_step =
             |(step, number)| Step::load(path, step).with_context(|| format!("step {number}"));
         let parse_key = |key: &String| key.parse().with_context(|| format!("skip: {key}"));
@@ -195,6 +209,8 @@ impl Scenario {
             setup,
             images: resolve_all(path, &file.images)?,
             workloads,
+            pod,
+            warnings,
             service_account,
             steps: file
                 .steps
@@ -205,6 +221,15 @@ impl Scenario {
             ignore: file.ignore,
             skip: file.skip.iter().map(parse_key).collect::<Result<_>>()?,
         })
+    }
+
+    /// Returns the objects that `step` deletes, if the next step applies manifests.
+    pub(super) fn deleted_before_apply(&self, step: usize) -> Option<&[Value]> {
+        let [own, next] = self.steps.get(step.checked_sub(1)?..)?.first_chunk()?;
+        match (&own.action, &next.action) {
+            (Action::Delete(objects), Action::Apply(_)) => Some(objects),
+            _ => None,
+        }
     }
 
     /// Names a step. Step 0 is the start of the operator.
@@ -242,7 +267,6 @@ mod tests {
             ),
             ("steps: [{apply: gone.yaml}]", "gone.yaml"),
             ("{steps: [{run: a}], serviceaccount: a}", "NAMESPACE/NAME"),
-            ("{steps: [{run: a}], operator: [pod.yaml]}", "`images`"),
             (
                 "{steps: [{run: a}], operator: [pod.yaml], images: [pod.yaml]}",
                 "no Deployment",

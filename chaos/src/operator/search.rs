@@ -6,14 +6,14 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use futures::{StreamExt as _, stream};
 use kontiki_control::plural::counted;
-use kontiki_experiment::lease::Call;
 use tokio::time::Instant;
 
+use super::candidates::{Observations, depth};
 use super::examine::{Confirmation, NOT_REPEATED, examine, to_finding};
-use super::fault::{self, FaultKind, Schedule, is_work};
+use super::fault::{FaultKind, Schedule, is_work};
 use super::reference::{Reference, SymptomKind};
 use super::report::{Case, Report, last_lines};
-use super::trial::{Outcome, Test};
+use super::trial::{Mode, Outcome, Test};
 use super::work;
 use crate::real::progress;
 
@@ -23,6 +23,8 @@ const MAX_DEFAULT_JOBS: usize = 16;
 const DEFAULT_JOBS_WITH_CONTAINERS: usize = 2;
 const IDLE_OPERATOR: &str = "The operator wrote nothing in any step. Check that it watches the \
     steps' namespace. If it is slow, or works outside the cluster, give the steps an `until`.";
+const WEAK_UNTIL: &str = "Every `until` also succeeds without the operator, whose writes are \
+    missing or refused. Make an `until` check the operator's result.";
 
 fn jobs(test: &Test<'_>) -> usize {
     match test.args.jobs {
@@ -56,10 +58,17 @@ fn warn(report: &mut Report, warning: String) {
 /// Runs the whole test. If it fails or is cancelled, `report` has the results so far.
 pub(super) async fn run(test: &Test<'_>, report: &mut Report) -> Result<()> {
     let start = Instant::now();
+    for warning in &test.scenario.warnings {
+        warn(report, warning.clone());
+    }
     let Some([first, second]) = run_without_faults(test).await? else {
         return Ok(());
     };
     report.calls.clone_from(&first.calls);
+    report.timeline.clone_from(&first.timeline);
+    for change in &first.changes {
+        progress::print_line(&format!("changed {change}"));
+    }
     for refusal in work::refusals(&first.calls) {
         warn(report, format!("the API server refused {refusal}"));
     }
@@ -73,14 +82,18 @@ pub(super) async fn run(test: &Test<'_>, report: &mut Report) -> Result<()> {
             .push(failure_without_faults(test, [first, second], start));
         return Ok(());
     }
-    if runs.iter().any(|run| work::is_idle(test.scenario, run)) {
-        report.vacuous.push(IDLE_OPERATOR.to_owned());
+    if let Some(reason) = why_vacuous(test, [&first, &second]).await? {
+        report.vacuous.push(reason);
         return Ok(());
     }
     warn_about_scenario(test, &first, report);
     let reference = build_reference(test, &first, &second)?;
     report.random = reference.describe_noise();
-    let schedules = plan(test, runs, report);
+    let observations = Observations {
+        runs,
+        missable_steps: &first.missable_steps,
+    };
+    let schedules = plan(test, &observations, report);
     report.planned = schedules.len();
     let calls = first.calls.iter().flatten().filter(|call| is_work(call));
     progress::print_line(&format!(
@@ -101,12 +114,35 @@ pub(super) async fn run(test: &Test<'_>, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
+/// Returns why the operator would pass whatever a fault does to it.
+async fn why_vacuous(test: &Test<'_>, runs: [&Outcome; 2]) -> Result<Option<String>> {
+    if runs
+        .iter()
+        .any(|run| work::is_idle(test.scenario, &run.calls))
+    {
+        return Ok(Some(IDLE_OPERATOR.to_owned()));
+    }
+    let Outcome { calls, kinds, .. } = runs[0];
+    if let Some(resources) = work::only_uncompared_writes(test.scenario, calls, kinds) {
+        return Ok(Some(format!(
+            "The operator writes only {resources}, which are not compared. Check them with an \
+             `until`."
+        )));
+    }
+    if !runs.iter().all(|run| work::relies_on_until(&run.calls)) {
+        return Ok(None);
+    }
+    let outcome = test.run(Mode::WithoutOperator).await?;
+    let has_passed = outcome.is_some_and(|outcome| outcome.symptoms.is_empty());
+    Ok(has_passed.then(|| WEAK_UNTIL.to_owned()))
+}
+
 /// Returns `None` if the test is cancelled first.
 async fn run_without_faults(test: &Test<'_>) -> Result<Option<[Outcome; 2]>> {
     progress::print_line("running the scenario twice without faults");
     let runs = stream::iter([Duration::ZERO, REFERENCE_OFFSET]).map(|offset| async move {
         tokio::time::sleep(offset).await;
-        let outcome = test.run(None, &[]).await;
+        let outcome = test.run(Mode::Record).await;
         test.is_cancelled
             .send_modify(|is_cancelled| *is_cancelled |= outcome.is_err());
         outcome
@@ -159,7 +195,7 @@ fn warn_about_scenario(test: &Test<'_>, outcome: &Outcome, report: &mut Report) 
 }
 
 /// Returns the schedules to try, and reports the kinds of faults that have none.
-fn plan(test: &Test<'_>, runs: [&[Vec<Call>]; 2], report: &mut Report) -> Vec<Schedule> {
+fn plan(test: &Test<'_>, observations: &Observations<'_>, report: &mut Report) -> Vec<Schedule> {
     if !test.args.fault.is_empty() {
         return vec![test.args.fault.clone()];
     }
@@ -169,7 +205,11 @@ fn plan(test: &Test<'_>, runs: [&[Vec<Call>]; 2], report: &mut Report) -> Vec<Sc
     } else {
         test.args.faults.clone()
     };
-    let mut schedules = fault::candidates(runs, &kinds);
+    let mut schedules = observations.schedules(&kinds);
+    if let Some(limit) = test.args.depth {
+        schedules.retain(|schedule| depth(schedule) <= limit.get());
+    }
+    schedules.retain(|schedule| !schedule.iter().any(|key| test.scenario.skip.contains(key)));
     for kind in kinds {
         if schedules.iter().flatten().any(|key| key.kind == kind) {
             continue;
@@ -182,7 +222,6 @@ fn plan(test: &Test<'_>, runs: [&[Vec<Call>]; 2], report: &mut Report) -> Vec<Sc
         }
         warn(report, problem);
     }
-    schedules.retain(|schedule| !schedule.iter().any(|key| test.scenario.skip.contains(key)));
     schedules
 }
 

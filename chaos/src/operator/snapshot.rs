@@ -82,8 +82,13 @@ pub(super) fn is_compared(object: &Value) -> bool {
     let mut owners = metadata["ownerReferences"].as_array().into_iter().flatten();
     match (group_of(object), str_at(object, "/kind")) {
         ("" | "events.k8s.io", "" | "Event" | "Endpoints")
-        | ("coordination.k8s.io" | "discovery.k8s.io" | "flowcontrol.apiserver.k8s.io", _)
+        | ("coordination.k8s.io" | "flowcontrol.apiserver.k8s.io", _)
         | ("networking.k8s.io", "IPAddress") => false,
+        ("discovery.k8s.io", _) => {
+            let manager = metadata["labels"]["endpointslice.kubernetes.io/managed-by"].as_str();
+            !manager.is_some_and(|manager| manager.ends_with("-controller.k8s.io"))
+                && !matches!(str_at(metadata, "/name"), "kubernetes" | "kube-dns")
+        }
         ("", "ConfigMap") => !CERTIFICATE_CONFIG_MAPS.contains(&str_at(metadata, "/name")),
         (_, "ClusterTrustBundle") => object["spec"]["signerName"] != API_SERVER_SIGNER,
         // The cluster can be ready before it has installed the Experiment API.
@@ -133,6 +138,15 @@ impl<'a> Replacements<'a> {
         }
     }
 
+    fn identity(&self, object: &Value) -> Identity {
+        Identity {
+            kind: str_at(object, "/kind").to_owned(),
+            group: group_of(object).to_owned(),
+            namespace: self.apply(str_at(object, "/metadata/namespace")),
+            name: self.apply(str_at(object, "/metadata/name")),
+        }
+    }
+
     fn apply(&self, text: &str) -> String {
         if text.starts_with(TOKEN_VOLUME_PREFIX) {
             return format!("{TOKEN_VOLUME_PREFIX}*");
@@ -166,7 +180,11 @@ impl Flattener<'_> {
     fn add(&mut self, path: &str, value: &Value) {
         let is_condition_message = path.contains("conditions[") && path.ends_with("].message");
         let is_node_port = path.starts_with("spec.ports[") && path.ends_with("].nodePort");
+        let is_webhook_address = ["clientConfig.caBundle", "clientConfig.service.port"]
+            .iter()
+            .any(|field| path.ends_with(field));
         if is_condition_message
+            || is_webhook_address
             || is_node_port
             || self.ignored.iter().any(|prefix| is_within(path, prefix))
         {
@@ -238,15 +256,25 @@ pub(super) fn take(objects: &[&Value], ignore: &[String]) -> Snapshot {
             flattener.ignored.extend(incidental_fields_of(kind));
         }
         flattener.add("", object);
-        let identity = Identity {
-            kind: kind.to_owned(),
-            group: group_of(object).to_owned(),
-            namespace: replacements.apply(str_at(object, "/metadata/namespace")),
-            name: replacements.apply(str_at(object, "/metadata/name")),
-        };
+        let identity = replacements.identity(object);
         snapshot.entry(identity).or_default().push(flattener.fields);
     }
     snapshot
+}
+
+/// Returns the objects that are not being deleted, by UID.
+pub(super) fn live_objects(objects: &[&Value], ignore: &[String]) -> BTreeMap<String, Identity> {
+    let replacements = Replacements::new(objects);
+    let entry = |object: &&Value| {
+        let uid = str_at(object, "/metadata/uid").to_owned();
+        (uid, replacements.identity(object))
+    };
+    objects
+        .iter()
+        .filter(|object| object["metadata"]["deletionTimestamp"].is_null())
+        .map(entry)
+        .filter(|(_, identity)| !ignore.contains(&identity.kind))
+        .collect()
 }
 
 fn incidental_fields_of(kind: &str) -> &'static [&'static str] {

@@ -3,16 +3,34 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use kontiki_client::Client;
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::process::{CommandEnv, ProcessGroup, read_log};
+use super::samples;
 use super::scenario::{Action, Step};
 use crate::manifests;
 
-const UNTIL_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The scenario is at fault, not the operator.
+#[derive(Debug, thiserror::Error)]
+#[error("the command was repeated because a webhook was down, so it must be idempotent")]
+pub(super) struct NotRepeatable;
+
+/// How far a step has come.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// Whether only the step's `until` remains.
+    pub(super) has_acted: bool,
+    /// What to report if the step's time ends now.
+    pub(super) obstacle: Option<String>,
+    /// What a `change` has changed.
+    pub(super) changes: Vec<String>,
+}
 
 #[derive(Clone)]
 pub(super) struct StepRunner {
@@ -26,29 +44,68 @@ pub(super) struct StepRunner {
 
 impl StepRunner {
     /// Performs the action of a step, and waits for its `until`. The operator's start has no step.
-    /// The caller enforces the deadline, and then finds in `timeout_message` what has not finished.
+    /// The caller enforces the deadline.
     pub(super) async fn perform(
         &self,
         step: Option<&Step>,
-        timeout_message: &watch::Sender<String>,
+        progress: &watch::Sender<Progress>,
     ) -> Result<()> {
-        let Some(step) = step else {
-            return Ok(());
-        };
-        match &step.action {
-            Action::Apply(objects) => manifests::apply(&self.client, objects).await?,
-            Action::Delete(objects) => manifests::delete(&self.client, objects).await?,
-            Action::Run(command) => self.run_shell(command).await?,
+        let blame = |text| progress.send_modify(|progress| progress.obstacle = Some(text));
+        // A fault takes the operator's webhooks down with it, and a user would try again.
+        while let Some(step) = step
+            && let Err(error) = self.act(&step.action, progress).await
+        {
+            let message = format!("{error:#}");
+            if !manifests::is_webhook_failure(&message) {
+                let is_repeated = progress.borrow().obstacle.is_some();
+                return Err(match step.action {
+                    Action::Run(_) if is_repeated => error.context(NotRepeatable),
+                    _ => error,
+                });
+            }
+            blame(message);
+            sleep(RETRY_INTERVAL).await;
         }
-        let Some(until) = &step.until else {
+        progress.send_modify(|progress| progress.has_acted = true);
+        let Some(until) = step.and_then(|step| step.until.as_ref()) else {
             return Ok(());
         };
-        timeout_message.send_replace(format!("its `until` did not finish: `{until}`"));
+        blame(format!("its `until` did not finish: `{until}`"));
         while let Err(error) = self.run_shell(until).await {
-            timeout_message.send_replace(format!("its `until` never succeeded: {error:#}"));
-            sleep(UNTIL_INTERVAL).await;
+            blame(format!("its `until` never succeeded: {error:#}"));
+            sleep(RETRY_INTERVAL).await;
         }
         Ok(())
+    }
+
+    async fn act(&self, action: &Action, progress: &watch::Sender<Progress>) -> Result<()> {
+        match action {
+            Action::Apply(objects) => manifests::apply(&self.client, objects).await,
+            Action::Delete(objects) => manifests::delete(&self.client, objects).await,
+            Action::Run(command) => self.run_shell(command).await,
+            Action::Change(objects) => {
+                let done = progress.borrow().changes.len();
+                for object in &objects[done..] {
+                    let change = self.change(object).await?;
+                    progress.send_modify(|progress| progress.changes.push(change));
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Applies the first change that the API server accepts, and describes it.
+    async fn change(&self, object: &Value) -> Result<String> {
+        let name = manifests::describe(object);
+        let mut refusal = String::new();
+        for change in samples::changes(object) {
+            let response = manifests::try_apply(&self.client, &change.object).await?;
+            if response.is_success() {
+                return Ok(format!("{name}: {}", change.description));
+            }
+            refusal = response.message();
+        }
+        bail!("cannot change {name}: {refusal}")
     }
 
     async fn run_shell(&self, command: &str) -> Result<()> {
@@ -58,10 +115,13 @@ impl StepRunner {
             .wait()
             .await?;
         let output = read_log(&self.log);
-        let last_line = output.trim().lines().next_back().unwrap_or("no output");
+        // The last line, unless another is about a webhook.
+        let lines = output.trim().lines();
+        let cause = lines.max_by_key(|line| manifests::is_webhook_failure(line));
+        let cause = cause.unwrap_or("no output");
         ensure!(
             status.success(),
-            "`{}` failed ({status}): {last_line}",
+            "`{}` failed ({status}): {cause}",
             command.trim()
         );
         Ok(())

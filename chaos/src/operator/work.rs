@@ -14,7 +14,7 @@ fn is_work_write(call: &Call) -> bool {
     is_work(call) && is_write(&call.verb)
 }
 
-/// Describes those of `calls` that were refused, unless such a call succeeded elsewhere in `run`.
+/// Describes those of `calls` that were refused, unless the same call succeeded elsewhere in `run`.
 fn refusals_among<'a>(
     calls: impl Iterator<Item = &'a Call>,
     run: &[Vec<Call>],
@@ -24,9 +24,10 @@ fn refusals_among<'a>(
         namespace => format!("{} {} in namespace {namespace}", call.verb, call.resource),
     };
     let successes = run.iter().flatten().filter(|call| call.code < 300);
-    let successes: BTreeSet<String> = successes.map(describe).collect();
+    let key = |call: &Call| (describe(call), call.name.clone());
+    let successes: BTreeSet<_> = successes.map(key).collect();
     calls
-        .filter(|call| is_refused(call) && !successes.contains(&describe(call)))
+        .filter(|call| is_refused(call) && !successes.contains(&key(call)))
         .map(|call| format!("`{}` with {}", describe(call), call.code))
         .collect()
 }
@@ -39,13 +40,43 @@ pub(super) fn refusals(run: &[Vec<Call>]) -> BTreeSet<String> {
 /// Returns whether the operator wrote an object in any step after its start.
 pub(super) fn has_written(run: &[Vec<Call>]) -> bool {
     let mut calls = run.iter().skip(1).flatten();
-    calls.any(|call| is_work_write(call) && call.code < 300)
+    calls.any(|call| is_work_write(call) && call.code < 300 && !call.is_dry_run)
+}
+
+/// Returns the resources that the operator writes to, if no comparison covers any of them.
+pub(super) fn only_uncompared_writes(
+    scenario: &Scenario,
+    run: &[Vec<Call>],
+    compared_kinds: &BTreeSet<String>,
+) -> Option<String> {
+    let is_uncompared = |plural: &&str| {
+        let is_of_kind = |kind: &String| {
+            let singular = kind.to_lowercase();
+            let suffix = plural.strip_prefix(singular.trim_end_matches('y'));
+            matches!(suffix, Some("s" | "es" | "ies" | "ys"))
+        };
+        let may_have_built_in_owner = matches!(*plural, "pods" | "replicasets" | "endpoints");
+        scenario.ignore.iter().any(is_of_kind)
+            || (may_have_built_in_owner && !compared_kinds.iter().any(is_of_kind))
+    };
+    let writes = run.iter().skip(1).flatten().filter(|c| is_work_write(c));
+    let plurals: BTreeSet<&str> = writes
+        .filter_map(|call| call.resource.split(['.', '/']).next())
+        .collect();
+    let has_until = scenario.steps.iter().any(|step| step.until.is_some());
+    (!has_until && plurals.iter().all(is_uncompared)).then(|| Vec::from_iter(plurals).join(", "))
 }
 
 /// Returns whether nothing shows that the operator reacted to a step. An `until` can show work
 /// outside the cluster.
 pub(super) fn is_idle(scenario: &Scenario, run: &[Vec<Call>]) -> bool {
     !has_written(run) && scenario.steps.iter().all(|step| step.until.is_none())
+}
+
+/// Returns whether only the steps' `until` can show that the operator did its work.
+pub(super) fn relies_on_until(run: &[Vec<Call>]) -> bool {
+    let calls = run.iter().skip(1).flatten();
+    !has_written(run) || !refusals_among(calls.filter(|call| is_work_write(call)), run).is_empty()
 }
 
 /// Returns the refusals that kept the operator from its work. Reads, and writes during its start,
@@ -82,19 +113,20 @@ pub(super) fn check_refusals(scenario: &Scenario, runs: [&[Vec<Call>]; 2]) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::operator::fault::tests::calls;
 
-    /// Parses a list such as `200 list pods, 403 create pods`.
-    fn calls(list: &str) -> Vec<Call> {
-        let parse = |text: &str| {
-            let words: Vec<&str> = text.split(' ').collect();
-            Call {
-                code: words[0].parse().unwrap(),
-                verb: words[1].to_owned(),
-                resource: words[2].to_owned(),
-                ..Call::default()
-            }
-        };
-        list.split(", ").map(parse).collect()
+    #[test]
+    fn writes_prove_nothing_unless_their_objects_are_compared() {
+        let text = "{steps: [{run: a}], ignore: [Policy]}";
+        let scenario = Scenario::parse("scenario.yaml".as_ref(), text).unwrap();
+        let run = [
+            "201 create secrets",
+            "200 patch pods, 200 patch policies.a.b/status",
+        ]
+        .map(calls);
+        let check = |kind: &str| only_uncompared_writes(&scenario, &run, &[kind.into()].into());
+        assert_eq!(check("Secret").unwrap(), "pods, policies");
+        assert_eq!(check("Pod"), None);
     }
 
     #[test]
@@ -108,6 +140,10 @@ mod tests {
             ("201 create pods, 404 delete jobs, 409 create jobs", ""),
             ("403 create pods, 201 create pods", ""),
             ("201 create pods, 403 patch jobs", "`patch jobs` with 403"),
+            (
+                "201 create pods a, 404 create pods b",
+                "`create pods` with 404",
+            ),
             ("422 create pods", "`create pods` with 422"),
             (
                 "200 update leases.coordination.k8s.io, 201 create events",
