@@ -128,25 +128,26 @@ fn matches_policy_rule(rule: &PolicyRulesWithSubjects, verb: &str, target: Targe
 
 /// Returns a copy of a FlowSchema with its `Dangling` condition, which is true if its priority
 /// level does not exist.
+///
+/// Aggregated API servers rewrite this condition unless it has Kubernetes' exact message. Another
+/// wording is accepted here, so that two writers never take turns forever.
 pub fn with_dangling_condition(schema: &Value, levels: &[Value], now: &str) -> Value {
     let (status, reason, detail) = match find_level(schema, levels) {
-        Some(_) => ("False", "Found", "exists"),
-        None => (
-            "True",
-            "NotFound",
-            "does not exist: this schema matches nothing until it does",
-        ),
+        Some(_) => ("False", "Found", "and it exists"),
+        None => ("True", "NotFound", "but there is no such object"),
     };
+    let name = format!("{:?}", level_name(schema));
     let message = format!(
-        "PriorityLevelConfiguration {:?} {detail}",
-        level_name(schema)
+        "This FlowSchema references the PriorityLevelConfiguration object named {name} {detail}"
     );
     let mut updated = schema.clone();
     let conditions = ensure_list(&mut updated, &["status", "conditions"]);
     if !conditions.iter().any(|condition| {
         condition["type"] == "Dangling"
             && condition["status"] == status
-            && condition["message"] == message
+            && condition["message"]
+                .as_str()
+                .is_some_and(|text| text.contains(&name))
     }) {
         conditions.retain(|condition| condition["type"] != "Dangling");
         conditions.push(json!({
@@ -164,6 +165,18 @@ pub fn with_dangling_condition(schema: &Value, levels: &[Value], now: &str) -> V
 mod tests {
     use super::*;
     use crate::flow_control::defaults;
+
+    #[test]
+    fn dangling_condition_of_another_server_is_left_alone() {
+        let upstream = "This FlowSchema references the PriorityLevelConfiguration object named \
+            \"a\" but there is no such object";
+        let schema = json!({"spec": {"priorityLevelConfiguration": {"name": "a"}}});
+        let mut schema = with_dangling_condition(&schema, &[], "earlier");
+        let message = &mut schema["status"]["conditions"][0]["message"];
+        assert_eq!(*message, upstream);
+        *message = r#"no "a""#.into();
+        assert_eq!(with_dangling_condition(&schema, &[], "now"), schema);
+    }
 
     #[test]
     fn default_schemas_separate_system_and_user_requests() {
