@@ -163,7 +163,7 @@ impl AdmissionChain {
 
         inputs.allocate_service(&request, &mut object)?;
         if let Some(custom) = &custom {
-            custom.validate(resource_type, &object, None).await?;
+            custom.validate(resource_type, &object, None, None).await?;
         }
         let context = CreateContext {
             uid: self.env.random_uid(),
@@ -280,7 +280,14 @@ impl AdmissionChain {
         ));
         before_write::prepare_update(resource_type, &mut object, old, subresource, &now)?;
         if let Some(custom) = &custom {
-            custom.validate(resource_type, &object, Some(old)).await?;
+            custom
+                .validate(
+                    resource_type,
+                    &object,
+                    Some(old),
+                    attributes.subresource_name(),
+                )
+                .await?;
         }
         let inputs = self
             .gather_admission_inputs(&request, &object, Some(old), &options.pending)

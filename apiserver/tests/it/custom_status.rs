@@ -5,9 +5,15 @@ use serde_json::json;
 
 use crate::common::Server;
 
-#[tokio::test]
-async fn empty_status_is_neither_added_nor_removed() {
-    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+const THINGS: &str = "/apis/example.com/v2/things";
+
+async fn start_with_things() -> Server {
+    let phase = json!({"type": "string", "enum": ["Up"]});
+    let schema = json!({
+        "type": "object",
+        "x-kubernetes-preserve-unknown-fields": true,
+        "properties": {"status": {"type": "object", "properties": {"phase": phase}}},
+    });
     let schema = json!({"openAPIV3Schema": schema});
     let crd = json!({"metadata": {"name": "things.example.com"}, "spec": {
         "group": "example.com",
@@ -25,15 +31,38 @@ async fn empty_status_is_neither_added_nor_removed() {
             crd,
         )
         .await;
-    let things = "/apis/example.com/v2/things";
     eventually("things are served", async || {
-        server.get(things).await.0 == 200
+        server.get(THINGS).await.0 == 200
     })
     .await;
+    server
+}
+
+#[tokio::test]
+async fn invalid_status_is_reported_as_by_kubernetes() {
+    let server = start_with_things().await;
+    server
+        .must_create(THINGS, json!({"metadata": {"name": "a"}}))
+        .await;
+    let patch = json!({"status": {"phase": 1}});
+    let (_, error) = server
+        .merge_patch(&format!("{THINGS}/a/status"), &patch)
+        .await;
+    let expected = "status.phase: Invalid value: \"integer\": phase in body must be of type \
+        string: \"integer\", status.phase: Unsupported value: 1: supported values: \"Up\"";
+    assert!(
+        error["message"].as_str().unwrap().contains(expected),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn empty_status_is_neither_added_nor_removed() {
+    let server = start_with_things().await;
     let thing = |name: &str| json!({"metadata": {"name": name}, "status": {}});
 
     assert_eq!(
-        server.must_create(things, thing("a")).await.get("status"),
+        server.must_create(THINGS, thing("a")).await.get("status"),
         None
     );
     for (path, patch, expected) in [
@@ -43,7 +72,7 @@ async fn empty_status_is_neither_added_nor_removed() {
         ("a/status", json!({"status": null}), None),
     ] {
         let (_, patched) = server
-            .merge_patch(&format!("{things}/{path}"), &patch)
+            .merge_patch(&format!("{THINGS}/{path}"), &patch)
             .await;
         assert_eq!(patched.get("status"), expected.as_ref(), "{patch}");
     }

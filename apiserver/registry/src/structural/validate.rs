@@ -99,10 +99,11 @@ impl Validator<'_> {
         node: &Value,
         location: &LazyPath<'_>,
     ) {
-        if !has_type(value, node) {
+        let is_wrong_type = !has_type(value, node);
+        if is_wrong_type {
             let actual = json_type_name(value);
             let expected = node["type"].as_str().unwrap_or("integer or string");
-            return self.errors.push(
+            self.errors.push(
                 Reason::TypeInvalid,
                 &to_field_path(location),
                 actual,
@@ -121,6 +122,7 @@ impl Validator<'_> {
                 .unsupported(&to_field_path(location), value.clone(), &names);
         }
         match value {
+            _ if is_wrong_type => return,
             Value::Object(map) => self.validate_map(map, old, node, location),
             Value::Array(items) => self.validate_list(items, old, node, location),
             Value::String(text) => self.validate_string(text, node, location),

@@ -42,6 +42,7 @@ impl CustomResourceInfo {
         resource_type: &ResourceType,
         object: &Value,
         old: Option<&Value>,
+        subresource: Option<&str>,
     ) -> Result<()> {
         let mut errors =
             match self
@@ -56,6 +57,18 @@ impl CustomResourceInfo {
                     errors
                 }
             };
+        if subresource == Some("status") {
+            // Kubernetes validates only the status then, and its details name fields from there.
+            for error in &mut errors.0 {
+                if error
+                    .detail
+                    .starts_with(&format!("{} in body ", error.path))
+                    && let Some(relative) = error.detail.strip_prefix("status.")
+                {
+                    error.detail = relative.to_owned();
+                }
+            }
+        }
         if let Some(paths) = &self.scale_paths {
             kontiki_registry::validation::scale::validate_scale_fields(
                 paths,
