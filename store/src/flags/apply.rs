@@ -739,6 +739,7 @@ mod tests {
             ("auth-token", "jwt,sign-method=HS256,priv-key=secret"),
             ("auth-token-ttl", "60"),
             ("bcrypt-cost", "12"),
+            ("unsafe-no-fsync", "true"),
         ];
         let fingerprint = |line: &str| {
             let c = config_for(line);
@@ -774,6 +775,7 @@ mod tests {
                     c.progress_notify_interval,
                     c.extensive_metrics,
                     c.auto_heal_timeout,
+                    c.unsafe_no_fsync,
                     space
                 )
             )
