@@ -4,6 +4,7 @@
 //! - `checkpoint`: JSON files that survive a restart of the agent
 //! - `command`: runs `nft` and `iptables`
 //! - `conntrack`: deletes stale UDP flows
+//! - [`floating`], [`announce`]: addresses that move between hosts, and their announcements
 //! - `iptables`: notices reloads of an iptables firewall
 //! - `logind`: inhibitor locks and the shutdown signal
 //! - [`netlink`]: network devices, addresses, routes and neighbors
@@ -16,10 +17,12 @@
 //! - `ttl_cache`: a bounded cache whose entries expire
 //! - [`tuning`]: the kernel settings that workloads expect of a node
 
+pub mod announce;
 pub(crate) mod blocking;
 pub(crate) mod checkpoint;
 pub(crate) mod command;
 pub(crate) mod conntrack;
+pub mod floating;
 pub(crate) mod iptables;
 pub(crate) mod logind;
 pub mod mountinfo;

@@ -10,8 +10,10 @@ use futures::TryStreamExt as _;
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::AddressHeaderFlags;
-use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
+};
+use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -32,8 +34,19 @@ pub(crate) type MacAddress = [u8; 6];
 /// A network device.
 pub(crate) struct Link {
     pub(crate) index: u32,
+    pub(crate) name: String,
     pub(crate) mac: Option<MacAddress>,
     pub(crate) mtu: u32,
+    /// Whether it is up and has a carrier.
+    pub(crate) is_running: bool,
+}
+
+/// An address of the host.
+pub(crate) struct Address {
+    pub(crate) device: u32,
+    pub(crate) ip: IpAddr,
+    /// Whether it looks like one that [`Netlink::put_floating`] has added.
+    pub(crate) is_floating: bool,
 }
 
 /// A route in the main table.
@@ -108,6 +121,10 @@ impl Netlink {
         let Some(&device) = self.devices_with_address(address).await?.first() else {
             return Ok(None);
         };
+        self.link_with_index(device).await
+    }
+
+    pub(crate) async fn link_with_index(&self, device: u32) -> io::Result<Option<Link>> {
         let mut links = self.handle.link().get().match_index(device).execute();
         Ok(request(links.try_next()).await?.as_ref().map(parse_link))
     }
@@ -170,6 +187,53 @@ impl Netlink {
             add.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         }
         request(add.replace().execute()).await
+    }
+
+    /// Lists the addresses of all devices.
+    pub(crate) async fn addresses(&self) -> io::Result<Vec<Address>> {
+        let messages = self.handle.address().get().execute();
+        let addresses = messages.try_filter_map(async |message| Ok(parse_address(&message)));
+        request(addresses.try_collect()).await
+    }
+
+    /// Adds or renews an address that the kernel removes after `lifetime`, in whole seconds. It is
+    /// marked as deprecated, so that it is never the source of the host's own connections.
+    ///
+    /// # Errors
+    /// Returns the kernel's error.
+    pub async fn put_floating(
+        &self,
+        device: u32,
+        address: IpAddr,
+        lifetime: Duration,
+    ) -> io::Result<()> {
+        let prefix_len = IpNet::from(address).prefix_len();
+        let mut add = self.handle.address().add(device, address, prefix_len);
+        let mut lifetimes = CacheInfo::default();
+        lifetimes.ifa_valid = u32::try_from(lifetime.as_secs()).map_err(io::Error::other)?;
+        let attributes = &mut add.message_mut().attributes;
+        attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+        attributes.push(AddressAttribute::CacheInfo(lifetimes));
+        if address.is_ipv6() {
+            let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+            attributes.push(AddressAttribute::Flags(flags));
+        }
+        request(add.replace().execute()).await
+    }
+
+    /// Removes an address that [`Self::put_floating`] has added, unless it is gone already.
+    ///
+    /// # Errors
+    /// Returns the kernel's error.
+    pub async fn delete_floating(&self, device: u32, address: IpAddr) -> io::Result<()> {
+        let prefix_len = IpNet::from(address).prefix_len();
+        let mut add = self.handle.address().add(device, address, prefix_len);
+        let delete = self.handle.address().del(add.message_mut().clone());
+        let gone = [Errno::EADDRNOTAVAIL, Errno::ENODEV].map(|errno| Some(errno as i32));
+        match request(delete.execute()).await {
+            Err(error) if gone.contains(&error.raw_os_error()) => Ok(()),
+            result => result,
+        }
     }
 
     /// Lists the routes of the main table.
@@ -358,15 +422,39 @@ fn route_to(destination: IpNet) -> io::Result<RouteMessageBuilder<IpAddr>> {
         .map_err(io::Error::other)
 }
 
+fn parse_address(message: &AddressMessage) -> Option<Address> {
+    // On a point-to-point link, `Address` is the other end, and `Local` follows it.
+    let ip = message
+        .attributes
+        .iter()
+        .rev()
+        .find_map(|found| match found {
+            AddressAttribute::Local(ip) | AddressAttribute::Address(ip) => Some(*ip),
+            _ => None,
+        })?;
+    let header = &message.header;
+    let expires = |found: &AddressAttribute| matches!(found, AddressAttribute::CacheInfo(info) if info.ifa_valid != u32::MAX);
+    Some(Address {
+        device: header.index,
+        ip,
+        is_floating: header.prefix_len == IpNet::from(ip).prefix_len()
+            && header.flags.contains(AddressHeaderFlags::Deprecated)
+            && message.attributes.iter().any(expires),
+    })
+}
+
 fn parse_link(message: &LinkMessage) -> Link {
     let mut link = Link {
         index: message.header.index,
+        name: String::new(),
         mac: None,
         mtu: 0,
+        is_running: message.header.flags.contains(LinkFlags::Running),
     };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok(),
+            LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             _ => {}
         }

@@ -1,0 +1,125 @@
+//! Addresses that move between hosts. The kernel removes one unless it is renewed, so a process
+//! that crashes or hangs does not keep it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kontiki_machinery::cidr::{IpFamily, IpNet};
+use kontiki_model::proxy::cidr::is_special;
+
+use super::announce::{Announcer, Claim};
+use super::netlink::{LOOPBACK, Netlink, Route};
+
+/// How long after its lifetime the kernel may still have an address. It checks lifetimes at most
+/// once a second, on a coarse timer.
+pub const EXPIRY_DELAY: Duration = Duration::from_millis(1_150);
+
+const PROBE_COUNT: u32 = 3;
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Why this host cannot take an address.
+#[derive(Debug, thiserror::Error)]
+pub enum FloatingError {
+    #[error("it is in no subnet of this machine")]
+    NotOnLink,
+    #[error("this machine already has it as a fixed address")]
+    IsLocal,
+    #[error("{0} is not an Ethernet interface")]
+    NotEthernet(String),
+    #[error("{0} is down")]
+    LinkDown(String),
+    #[error("the machine with the MAC address {} has it", .0.sender())]
+    InUse(Claim),
+    #[error("{0}")]
+    Io(#[from] io::Error),
+}
+
+/// Returns the subnets that the host reaches without a router, each with its device.
+pub(crate) async fn subnets(netlink: &Netlink) -> io::Result<BTreeSet<(IpNet, u32)>> {
+    let on_link = |route: Route| {
+        let subnet = route.destination;
+        let is_subnet = (1..subnet.max_prefix_len()).contains(&subnet.prefix_len());
+        let is_direct = route.gateway.is_none() && is_subnet && !is_special(subnet.addr());
+        match route.devices[..] {
+            [device] if is_direct && device != LOOPBACK => Some((subnet, device)),
+            _ => None,
+        }
+    };
+    Ok(netlink
+        .routes()
+        .await?
+        .into_iter()
+        .filter_map(on_link)
+        .collect())
+}
+
+/// The interface on which the host can hold an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interface {
+    pub device: u32,
+    pub name: String,
+}
+
+impl Interface {
+    /// Finds the interface whose subnet contains `address`, or else the one that has `fallback`.
+    ///
+    /// # Errors
+    /// Fails unless that is an Ethernet interface that is up, and the host does not have `address`
+    /// as one of its own.
+    pub async fn find(
+        netlink: &Netlink,
+        address: IpAddr,
+        fallback: Option<IpAddr>,
+    ) -> Result<Self, FloatingError> {
+        let own = netlink.addresses().await?;
+        let fixed = |ip| own.iter().find(|own| own.ip == ip && !own.is_floating);
+        if fixed(address).is_some() {
+            return Err(FloatingError::IsLocal);
+        }
+        let subnets = subnets(netlink).await?.into_iter();
+        let containing = subnets.filter(|(subnet, _)| subnet.contains(&address));
+        let device = containing.max_by_key(|(subnet, _)| subnet.prefix_len());
+        let device = device.map(|(_, device)| device);
+        let device = device.or_else(|| Some(fixed(fallback?)?.device));
+        Self::open(netlink, device.ok_or(FloatingError::NotOnLink)?).await
+    }
+
+    /// Checks that the device is an Ethernet interface that is up.
+    ///
+    /// # Errors
+    /// Fails if it is not, or no longer exists.
+    pub async fn open(netlink: &Netlink, device: u32) -> Result<Self, FloatingError> {
+        let link = netlink.link_with_index(device).await?;
+        let link = link.ok_or(FloatingError::NotOnLink)?;
+        if link.mac.is_none() {
+            return Err(FloatingError::NotEthernet(link.name));
+        }
+        if !link.is_running {
+            return Err(FloatingError::LinkDown(link.name));
+        }
+        let name = link.name;
+        Ok(Self { device, name })
+    }
+
+    /// Checks that no other host on the link has `address`, which takes a third of a second.
+    ///
+    /// # Errors
+    /// Fails with [`FloatingError::InUse`] if one answers.
+    pub async fn check_unused(&self, address: IpAddr) -> Result<(), FloatingError> {
+        let announcer = Announcer::open(self.device, IpFamily::of(address))?;
+        let answer = async || loop {
+            let claim = announcer.next_claim().await?;
+            if claim.address == address {
+                return Err(FloatingError::InUse(claim));
+            }
+        };
+        for _ in 0..PROBE_COUNT {
+            announcer.probe(address)?;
+            let answered = tokio::time::timeout(PROBE_INTERVAL, answer()).await;
+            answered.unwrap_or(Ok(()))?;
+        }
+        Ok(())
+    }
+}
