@@ -15,6 +15,7 @@
 //! - [`node_silence`]: the periods in which the leader hears from no node.
 //! - [`feed`]: what each node needs to know besides its own pods.
 //! - [`proxy`]: a node's nftables rules for Services and NetworkPolicies.
+//! - [`load_balancer`]: the addresses of LoadBalancer Services, and the nodes that hold them.
 //! - [`cluster_network`]: the cluster's CIDRs and DNS settings.
 //! - [`dns`]: answers to cluster DNS queries.
 //! - [`plural`]: counts in messages.
@@ -35,6 +36,7 @@ mod index;
 pub mod intstr;
 pub mod kind;
 mod lazy;
+pub mod load_balancer;
 pub mod meta;
 pub mod name;
 pub mod node_affinity;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Taint;
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig;
-use kontiki_machinery::cidr::IpFamily;
+use kontiki_machinery::cidr::{IpFamily, IpNet};
 use kontiki_model::cluster_network::{Backend, ClusterNetwork};
 
 use crate::cgroups::CgroupDriver;
@@ -68,6 +68,11 @@ impl NodeConfig {
         docker_config::search_paths(&self.root_dir())
     }
 
+    /// A simulated or loopback node has no network of its own, with links and rules.
+    pub(crate) fn has_own_network(&self) -> bool {
+        !self.runtime.is_simulated() && !self.node_ip.is_loopback()
+    }
+
     /// Returns the node's addresses: one per IP family, the primary one first.
     pub(crate) fn node_ips(&self) -> impl Iterator<Item = IpAddr> {
         std::iter::once(self.node_ip).chain(self.network.secondary_ip)
@@ -95,6 +100,17 @@ pub struct NetworkConfig {
     pub resolv_conf: Option<PathBuf>,
     /// Where the Service proxy serves its metrics, instead of kube-proxy's port on loopback.
     pub proxy_metrics_address: Option<SocketAddr>,
+    /// Selects the addresses that serve node ports. If empty, those are the node's own.
+    pub node_port_addresses: Vec<NodePortSelector>,
+}
+
+/// One value of `--nodeport-addresses`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodePortSelector {
+    /// The node's own addresses.
+    Primary,
+    /// The host's addresses in this range.
+    Cidr(IpNet),
 }
 
 impl NetworkConfig {

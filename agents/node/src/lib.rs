@@ -27,6 +27,7 @@
 //! Networking:
 //! - [`network`]: CNI configuration, routes to other nodes, and probes of the pod network
 //! - `proxy`: nftables rules for Services and NetworkPolicies
+//! - `load_balancer`: holds and announces the addresses of LoadBalancer Services
 //! - `dns`: cluster DNS for the node's pods
 //!
 //! Foundations:
@@ -47,6 +48,7 @@ pub mod eviction;
 pub mod faults;
 pub mod host;
 mod images;
+mod load_balancer;
 pub mod logs;
 mod metrics;
 pub mod network;
@@ -64,7 +66,9 @@ pub mod uninstall;
 pub mod volumes;
 
 pub use agent::{NodeAgent, NodeError};
-pub use config::{Capacity, NetworkConfig, NodeConfig, NodePolicy, Registration, ShutdownPolicy};
+pub use config::{
+    Capacity, NetworkConfig, NodeConfig, NodePolicy, NodePortSelector, Registration, ShutdownPolicy,
+};
 pub use dns::LISTEN_PORT as DNS_PORT;
 pub use dns::listen_address as dns_listen_address;
 pub use images::credential_provider::CredentialProviderConfig;

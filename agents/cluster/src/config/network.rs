@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Args;
 use kontiki_control::cluster_network::{Backend, ClusterNetwork, is_domain};
 use kontiki_machinery::cidr::{self, IpFamily, IpNet};
-use kontiki_node::NetworkConfig;
 use kontiki_node::network::MIN_IPV6_MTU;
+use kontiki_node::{NetworkConfig, NodePortSelector};
 
 use super::heading;
 
@@ -186,6 +186,26 @@ pub(crate) struct NodeNetworkArgs {
     /// [default: 127.0.0.1:10249]
     #[arg(long, value_name = "ADDR", help_heading = heading::NETWORK)]
     pub(crate) proxy_metrics_bind_address: Option<SocketAddr>,
+
+    /// CIDRs that select which of this machine's addresses serve node ports, such as 0.0.0.0/0 for
+    /// all of IPv4. `primary` stands for the node's own addresses [default: primary]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_node_port_selector)]
+    #[arg(help_heading = heading::NETWORK, conflicts_with = "other_proxy")]
+    nodeport_addresses: Vec<NodePortSelector>,
+}
+
+fn parse_node_port_selector(text: &str) -> Result<NodePortSelector> {
+    if text.trim() == "primary" {
+        return Ok(NodePortSelector::Primary);
+    }
+    // Like kube-proxy, this accepts host bits.
+    let network = cidr::parse(text.trim())
+        .map_err(|error| anyhow!("{error}; expected `primary` or a CIDR such as 192.168.1.0/24"))?;
+    ensure!(
+        !network.addr().is_loopback(),
+        "node ports cannot be served on loopback addresses"
+    );
+    Ok(NodePortSelector::Cidr(network.trunc()))
 }
 
 fn parse_stub_domain(text: &str) -> Result<(String, SocketAddr)> {
@@ -239,6 +259,7 @@ impl NodeNetworkArgs {
             stub_domains,
             resolv_conf: self.resolv_conf.clone(),
             proxy_metrics_address: self.proxy_metrics_bind_address,
+            node_port_addresses: self.nodeport_addresses.clone(),
         })
     }
 }

@@ -25,6 +25,7 @@ mod jobs;
 mod kubelets;
 mod large_clusters;
 mod load_balancer;
+mod load_balancer_ranges;
 mod network;
 mod preemption;
 mod proxy;

@@ -17,6 +17,7 @@ fn node_config() -> NodeNetwork {
         node: "n1".into(),
         zone: Some("z1".into()),
         addresses: vec![IpAddr::from([192, 0, 2, 1])],
+        node_port_addresses: vec![IpAddr::from([192, 0, 2, 1])],
         pod_cidr: "10.244.1.0/24".parse().unwrap(),
         service_cidr: "10.96.0.0/16".parse().unwrap(),
         reserved: BTreeSet::from(["192.0.2.1:10250".parse().unwrap()]),

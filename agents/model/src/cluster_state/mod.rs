@@ -94,6 +94,7 @@ pub struct Settings {
     /// The cluster is the copy of a backup, whose simulated nodes have no data.
     pub is_sandbox: bool,
     pub network: crate::cluster_network::ClusterNetwork,
+    pub load_balancer: crate::load_balancer::LoadBalancerSettings,
 }
 
 impl Default for Settings {
@@ -106,6 +107,7 @@ impl Default for Settings {
             terminated_pod_gc_threshold: 12_500,
             is_sandbox: false,
             network: Default::default(),
+            load_balancer: Default::default(),
         }
     }
 }

@@ -9,6 +9,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlic
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::topic::to_json;
+use crate::load_balancer::{SUBNETS_ANNOTATION, assignment};
 use crate::meta::{self, Labels};
 use crate::proxy::SOURCE_RANGES_ANNOTATION;
 use crate::taint::TO_BE_DELETED_TAINT;
@@ -26,6 +27,7 @@ const LABELS: &[&str] = &[
 ];
 const ANNOTATIONS: &[&str] = &[
     POD_NETWORK_ANNOTATION,
+    SUBNETS_ANNOTATION,
     SOURCE_RANGES_ANNOTATION,
     TRIGGER_TIME_ANNOTATION,
 ];
@@ -49,8 +51,11 @@ fn metadata(metadata: &ObjectMeta) -> ObjectMeta {
 }
 
 pub(super) fn service(service: &Service) -> Bytes {
+    let assignment = assignment::condition(service);
     to_json(&Service {
         metadata: ObjectMeta {
+            // It tells the newer of two holders of an address from the older.
+            resource_version: assignment.and_then(|_| service.metadata.resource_version.clone()),
             uid: service.metadata.uid.clone(),
             ..metadata(&service.metadata)
         },
@@ -60,7 +65,7 @@ pub(super) fn service(service: &Service) -> Bytes {
         }),
         status: service.status.as_ref().map(|status| ServiceStatus {
             load_balancer: status.load_balancer.clone(),
-            ..ServiceStatus::default()
+            conditions: assignment.map(|condition| vec![condition.clone()]),
         }),
     })
 }

@@ -6,6 +6,7 @@
 //!
 //! - [`state`]: tracks Services and EndpointSlices, and computes incremental updates.
 //! - `service_info`: the fields of Services and EndpointSlices that the proxy needs.
+//! - [`assignment`]: the addresses that Services have from the built-in load balancer's ranges.
 //! - `routing`: selects the endpoints of each Service address by traffic policy, readiness and
 //!   topology hints.
 //! - [`reserved`]: ports that the cluster needs and that no Service may take.
@@ -18,6 +19,7 @@
 //!
 //! A dual-stack node has separate state and separate tables for each IP family.
 
+pub mod assignment;
 pub mod cidr;
 pub mod elements;
 pub mod policies;

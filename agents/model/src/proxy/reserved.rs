@@ -15,6 +15,9 @@ pub const PROXY_HEALTH_PORT: u16 = 10_256;
 pub const DEFAULT_PROXY_METRICS_ADDRESS: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 10_249);
 
+/// Who needs a reserved port that is not one of [`CLUSTER_PORTS`].
+const OTHER_COMPONENT: &str = "a Kontiki server or agent";
+
 /// A default port of a cluster component.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterPort {
@@ -78,18 +81,26 @@ pub fn cluster_port(protocol: Protocol, port: u16) -> Option<ClusterPort> {
 
 /// The component that needs this address and port, or `None` if a Service may use it.
 pub fn needed_by(addr: &ServiceAddr, node_network: &NodeNetwork) -> Option<&'static str> {
-    let is_listed = [addr.address, IpFamily::of(addr.address).unspecified()]
-        .iter()
-        .any(|ip| {
-            node_network
-                .reserved
-                .contains(&SocketAddr::new(*ip, addr.port))
-        });
-    match cluster_port(addr.protocol, addr.port) {
+    let socket = SocketAddr::new(addr.address, addr.port);
+    let is_listed = node_network.reserved.contains(&socket);
+    let on_this_address = match cluster_port(addr.protocol, addr.port) {
         Some(known) => {
-            (is_listed || known.every_address || node_network.addresses.contains(&addr.address))
-                .then_some(known.component)
+            (is_listed || node_network.addresses.contains(&addr.address)).then_some(known.component)
         }
-        None => is_listed.then_some("a Kontiki server or agent"),
+        None => is_listed.then_some(OTHER_COMPONENT),
+    };
+    on_this_address.or_else(|| needed_everywhere_by(addr, node_network))
+}
+
+/// The component that needs this port on every address.
+pub(super) fn needed_everywhere_by(
+    addr: &ServiceAddr,
+    node_network: &NodeNetwork,
+) -> Option<&'static str> {
+    let wildcard = SocketAddr::new(IpFamily::of(addr.address).unspecified(), addr.port);
+    let is_listed = node_network.reserved.contains(&wildcard);
+    match cluster_port(addr.protocol, addr.port) {
+        Some(known) => (is_listed || known.every_address).then_some(known.component),
+        None => is_listed.then_some(OTHER_COMPONENT),
     }
 }

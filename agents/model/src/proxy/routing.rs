@@ -60,7 +60,7 @@ pub(super) fn backends_by_addr<'a>(
         };
         if let Some(number) = port.node_port {
             node_network
-                .addresses
+                .node_port_addresses
                 .iter()
                 .for_each(|address| insert(*address, number, &external));
         }

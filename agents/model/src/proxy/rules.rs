@@ -101,10 +101,13 @@ pub enum Map {
     LocalSlots,
     /// Pods on this node that can reach themselves through a Service.
     Hairpin,
+    /// The addresses from the built-in load balancer's ranges. The node that holds one has it on an
+    /// interface, but must not expose its own ports there.
+    AssignedIps,
 }
 
 impl Map {
-    const ALL: [Map; 10] = [
+    const ALL: [Map; 11] = [
         Map::Services,
         Map::InternalClients,
         Map::AllowedClients,
@@ -115,6 +118,7 @@ impl Map {
         Map::Slots,
         Map::LocalSlots,
         Map::Hairpin,
+        Map::AssignedIps,
     ];
 
     const fn name(self) -> &'static str {
@@ -129,6 +133,7 @@ impl Map {
             Map::Slots => "slots",
             Map::LocalSlots => "near-slots",
             Map::Hairpin => "loops",
+            Map::AssignedIps => "assigned",
         }
     }
 
@@ -145,11 +150,12 @@ impl Map {
             }
             Map::Slots | Map::LocalSlots => format!("{service} . classid : classid"),
             Map::Hairpin => format!("type {addr} . {addr}"),
+            Map::AssignedIps => format!("type {addr}"),
         }
     }
 
     const fn is_set(self) -> bool {
-        matches!(self, Map::SourceRanges | Map::Hairpin)
+        matches!(self, Map::SourceRanges | Map::Hairpin | Map::AssignedIps)
     }
 }
 
@@ -344,6 +350,7 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
     ct status dnat return
     {ip} daddr {service_cidr} fib daddr type local return
     {key} vmap @refused
+    {ip} daddr @assigned {HAS_PORTS} goto refuse
     {ip} daddr {service_cidr} goto refuse
   }}
 "

@@ -141,8 +141,10 @@ pub struct NodeNetwork {
     pub node: String,
     /// The node's topology zone, if it has one.
     pub zone: Option<String>,
-    /// The node's addresses, on which node ports and load balancers are served.
+    /// The node's addresses, on which load balancers without an address of their own are served.
     pub addresses: Vec<IpAddr>,
+    /// The addresses on which node ports are served.
+    pub node_port_addresses: Vec<IpAddr>,
     /// The sources that count as pods of this node: its pod CIDR, or the cluster CIDR if another
     /// CNI plugin assigns the addresses.
     pub pod_cidr: Cidr,

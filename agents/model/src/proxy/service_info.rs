@@ -10,6 +10,7 @@ use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::IpFamily;
 
+use super::assignment;
 use super::cidr::{Cidr, is_special, parse_legacy_address, remove_nested};
 use super::service_addr::{NodeNetwork, Protocol};
 use crate::meta;
@@ -45,6 +46,8 @@ pub(super) struct ServiceInfo {
     /// Load balancer IPs, each with whether packets still have it as their destination when they
     /// reach a node (`ipMode` is not `Proxy`).
     pub(super) load_balancer_ips: Vec<(IpAddr, bool)>,
+    /// The load balancer IP from the built-in load balancer's ranges.
+    pub(super) assigned_ip: Option<IpAddr>,
     pub(super) source_ranges: Option<Vec<Cidr>>,
     pub(super) affinity_seconds: Option<u32>,
     /// `internalTrafficPolicy: Local`: clients in the cluster reach only endpoints on their own
@@ -83,7 +86,8 @@ fn source_ranges<'a>(
     let field = &service.spec.as_ref()?.load_balancer_source_ranges;
     let mut ranges: Vec<&str> = field.iter().flatten().map(String::as_str).collect();
     let is_proxy = |entry: &LoadBalancerIngress| entry.ip_mode.as_deref() == Some("Proxy");
-    if ranges.is_empty() && ingress.iter().all(is_proxy) {
+    let may_be_built_in = ingress.iter().all(is_proxy) || assignment::condition(service).is_some();
+    if ranges.is_empty() && may_be_built_in {
         let list = meta::annotation(&service.metadata, SOURCE_RANGES_ANNOTATION)?;
         ranges.extend(list.split(',').filter(|range| !range.trim().is_empty()));
     }
@@ -139,6 +143,9 @@ impl ServiceInfo {
                     ))
                 })
                 .collect(),
+            assigned_ip: assignment::of_service(service)
+                .map(|assignment| assignment.address)
+                .find(|address| IpFamily::of(*address) == family),
             source_ranges: source_ranges(service, ingress.unwrap_or_default()).map(|texts| {
                 // Ranges of only the other family admit nobody here, where kube-proxy admits all.
                 let ranges = texts.iter().filter_map(|text| Cidr::parse_legacy(text));

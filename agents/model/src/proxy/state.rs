@@ -11,7 +11,7 @@ use kontiki_base::object::ObjectKey;
 
 use super::cidr::Cidr;
 use super::elements::{Diff, Elements};
-use super::reserved::needed_by;
+use super::reserved::{needed_by, needed_everywhere_by};
 use super::routing::backends_by_addr;
 use super::rules::{self, Chain, Map};
 use super::service_addr::{Backends, NodeNetwork, Protocol, ServiceAddr};
@@ -107,6 +107,9 @@ pub struct Proxy {
     changed: BTreeSet<ObjectKey>,
     /// How often each pod on this node occurs as an endpoint of a Service address.
     hairpin_counts: BTreeMap<IpAddr, usize>,
+    /// The address that each Service has from the built-in load balancer's ranges, as of the last
+    /// sync.
+    assigned_ips: BTreeMap<ObjectKey, IpAddr>,
     /// The chains that exist in the table.
     chains: BTreeSet<Chain>,
     /// The number of chains above which the table is rewritten.
@@ -130,6 +133,7 @@ impl Proxy {
             refused: BTreeMap::new(),
             changed: BTreeSet::new(),
             hairpin_counts: BTreeMap::new(),
+            assigned_ips: BTreeMap::new(),
             chains: BTreeSet::new(),
             max_chains: MAX_UNUSED_CHAINS,
         }
@@ -141,6 +145,16 @@ impl Proxy {
 
     pub fn node_network(&self) -> &NodeNetwork {
         &self.node_network
+    }
+
+    /// Replaces the parts of the [`NodeNetwork`] that change with the host's sockets and addresses.
+    pub fn update_host(&mut self, reserved: BTreeSet<SocketAddr>, node_port_ips: Vec<IpAddr>) {
+        let network = &mut self.node_network;
+        if network.reserved != reserved || network.node_port_addresses != node_port_ips {
+            network.reserved = reserved;
+            network.node_port_addresses = node_port_ips;
+            self.changed.extend(self.services.keys().cloned());
+        }
     }
 
     /// Returns the keys of all known EndpointSlices if `slices` is true, or else of all known
@@ -219,9 +233,11 @@ impl Proxy {
         })
     }
 
-    /// The Service that receives traffic to this address, as of the last update.
+    /// The Service that has taken this address from the host, as of the last update.
     pub fn service_at(&self, addr: &ServiceAddr) -> Option<ServiceRef> {
-        self.service_ref(&self.programmed.get(addr)?.0)
+        let (key, _) = self.programmed.get(addr)?;
+        let is_assigned = self.assigned_ips.get(key) == Some(&addr.address);
+        self.service_ref(key).filter(|_| !is_assigned)
     }
 
     /// The addresses that Services were refused, each with the cluster component that needs it, as
@@ -244,7 +260,7 @@ impl Proxy {
         let port = info.health_check_node_port?;
         let mut addrs = self
             .node_network
-            .addresses
+            .node_port_addresses
             .iter()
             .map(|address| ServiceAddr {
                 address: *address,
@@ -264,9 +280,14 @@ impl Proxy {
         let mut wanted = backends_by_addr(info, slices, &self.node_network);
         let mut refused = Vec::from_iter(self.health_check_port_conflict(info));
         wanted.retain(|addr, _| {
-            // A cluster IP belongs to its Service alone, whatever the port.
-            let component = needed_by(addr, &self.node_network)
-                .filter(|_| !info.cluster_ips.contains(&addr.address));
+            let component = if info.cluster_ips.contains(&addr.address) {
+                // A cluster IP belongs to its Service alone, whatever the port.
+                None
+            } else if info.assigned_ip == Some(addr.address) {
+                needed_everywhere_by(addr, &self.node_network)
+            } else {
+                needed_by(addr, &self.node_network)
+            };
             refused.extend(component.map(|component| (*addr, component)));
             component.is_none()
         });
@@ -309,14 +330,7 @@ impl Proxy {
     /// Returns the update for the changes since the last sync. Falls back to a full sync if the
     /// table has too many chains.
     pub fn sync_incremental(&mut self) -> Update {
-        let hairpin_elements = |proxy: &Self| -> Elements<Map> {
-            proxy
-                .hairpin_counts
-                .keys()
-                .map(|pod| (rules::hairpin_element(*pod), String::new()))
-                .collect()
-        };
-        let old_hairpins = hairpin_elements(self);
+        let old_shared = self.shared_elements();
         let changes = self.process_changes();
         if self.chains.len() > self.max_chains {
             return self.sync_full();
@@ -342,8 +356,8 @@ impl Proxy {
                     .unwrap_or_default(),
             );
         }
-        diff.remove(old_hairpins);
-        diff.add(hairpin_elements(self));
+        diff.remove(old_shared);
+        diff.add(self.shared_elements());
         text.push_str(&diff.to_commands(&self.table()));
         Update {
             text,
@@ -369,12 +383,7 @@ impl Proxy {
         for (addr, (_, backends)) in &self.programmed {
             diff.add(rules::service_elements(addr, backends));
         }
-        diff.add(
-            self.hairpin_counts
-                .keys()
-                .map(|a| (rules::hairpin_element(*a), String::new()))
-                .collect(),
-        );
+        diff.add(self.shared_elements());
         text.push_str(&diff.to_commands(&self.table()));
         let udp = self
             .programmed
@@ -390,6 +399,16 @@ impl Proxy {
         }
     }
 
+    /// Returns the set elements that several Service addresses can share.
+    fn shared_elements(&self) -> Elements<Map> {
+        let pods = self.hairpin_counts.keys();
+        let hairpins = pods.map(|pod| rules::hairpin_element(*pod));
+        let assigned = self.assigned_ips.values();
+        let assigned = assigned.map(|ip| (Map::AssignedIps, ip.to_string()));
+        let keys = hairpins.chain(assigned);
+        keys.map(|key| (key, String::new())).collect()
+    }
+
     /// Recomputes the backends of the changed Services, and returns the addresses that changed.
     fn process_changes(&mut self) -> Vec<BackendChange> {
         let mut changes = Vec::new();
@@ -398,6 +417,10 @@ impl Proxy {
                 waiting.remove(&key);
                 !waiting.is_empty()
             });
+            match self.services.get(&key).and_then(|info| info.assigned_ip) {
+                Some(ip) => self.assigned_ips.insert(key.clone(), ip),
+                None => self.assigned_ips.remove(&key),
+            };
             let mut wanted = self.allowed_backends(&key);
             let old_addrs = self.addrs_by_service.remove(&key).unwrap_or_default();
             for addr in old_addrs.iter().filter(|addr| !wanted.contains_key(*addr)) {

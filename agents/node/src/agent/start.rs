@@ -160,6 +160,8 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
             Box::new(move || pods.list()),
         )),
     ));
+    let addresses = crate::load_balancer::run(config.clone(), client.clone(), Arc::clone(&feed));
+    tasks.push(env.spawn("load balancer addresses", Box::pin(addresses)));
     tasks.push(env.spawn(
         "node services",
         Box::pin(proxy::run(

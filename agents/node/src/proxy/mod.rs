@@ -5,7 +5,7 @@
 //! node feed, applies the rules, deletes stale conntrack entries, answers load balancer health
 //! checks, and detects conflicts with the ports of the host and the cluster.
 //!
-//! - `service_cache`, `node_network`, `network_policy`: the inputs of the rules
+//! - `service_cache`, `node_network`, `node_ports`, `network_policy`: the inputs of the rules
 //! - `nftables`: applies the rules, and deletes the conntrack entries that they made stale
 //! - `healthz`, `service_health`, `metrics`, `http_server`: health checks and metrics
 //! - `conflicts`, `host`, `sockets`: port conflicts
@@ -18,12 +18,15 @@ mod metrics;
 mod network_policy;
 mod nftables;
 mod node_network;
+mod node_ports;
 mod service_cache;
 mod service_health;
 mod sockets;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 pub(crate) use conflicts::check_host_ports;
@@ -33,7 +36,6 @@ use host::HostScanner;
 use kontiki_client::api::Client;
 use kontiki_model::Kind;
 use kontiki_model::proxy::NodeNetwork;
-use nftables::RuleSource as _;
 pub(crate) use nftables::RuleSyncErrors;
 use service_cache::{ServiceCache, WatchedKind};
 use tokio::sync::watch;
@@ -42,14 +44,9 @@ use crate::api::events::NodeEventRecorder;
 use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
 
-/// A simulated or loopback node has no network of its own in which to install rules.
-fn has_own_network(config: &NodeConfig) -> bool {
-    !config.runtime.is_simulated() && !config.node_ip.is_loopback()
-}
-
 /// Returns whether the agent implements Services and NetworkPolicies.
 pub(super) fn is_enabled(config: &NodeConfig) -> bool {
-    has_own_network(config) && !config.policy.external_proxy
+    config.has_own_network() && !config.policy.external_proxy
 }
 
 /// Keeps the nftables rules for Services and NetworkPolicies up to date, unless the node does not
@@ -62,7 +59,7 @@ pub(super) async fn run(
 ) {
     if is_enabled(&config) {
         serve(&config, &client, &feed, &sync_errors).await;
-    } else if has_own_network(&config) {
+    } else if config.has_own_network() {
         nftables::delete_tables(&config).await;
     }
 }
@@ -71,6 +68,7 @@ pub(super) async fn run(
 struct ProxyContext {
     health: Arc<ProxyHealth>,
     host: HostScanner,
+    node_port_ips: watch::Sender<BTreeSet<IpAddr>>,
     events: NodeEventRecorder,
 }
 
@@ -84,6 +82,7 @@ async fn serve(
     let context = ProxyContext {
         health: Arc::new(ProxyHealth::new(Arc::clone(&config.env))),
         host: HostScanner::default(),
+        node_port_ips: watch::Sender::default(),
         events: NodeEventRecorder::start(client.clone(), &config.env, &config.name),
     };
     let (network_sender, mut network_updates) = watch::channel(Vec::new());
@@ -91,29 +90,20 @@ async fn serve(
         node_network::apply_node_event(config, event, &network_sender, &context.health)
     });
     let service_proxy = async {
-        let mut reserved_updates = context.host.reserved.subscribe();
+        // No rule may be applied before the reserved ports are known. `context` has the sender.
+        let _ = context
+            .host
+            .reserved
+            .subscribe()
+            .wait_for(Option::is_some)
+            .await
+            .map(drop);
         loop {
-            let mut networks = network_updates.borrow_and_update().clone();
-            match &*reserved_updates.borrow_and_update() {
-                Some(reserved) => networks
-                    .iter_mut()
-                    .for_each(|n| n.reserved.clone_from(reserved)),
-                None => networks.clear(),
-            }
+            let networks = network_updates.borrow_and_update().clone();
+            let proxy = run_service_proxy(config, feed, networks, sync_errors, &context);
             tokio::select! {
-                () = Box::pin(run_service_proxy(
-                    config,
-                    feed,
-                    networks,
-                    sync_errors,
-                    &context,
-                )) => {}
+                () = Box::pin(proxy) => {}
                 changed = network_updates.changed() => {
-                    if changed.is_err() {
-                        return
-                    }
-                }
-                changed = reserved_updates.changed() => {
                     if changed.is_err() {
                         return
                     }
@@ -127,6 +117,7 @@ async fn serve(
         service_proxy,
         policies,
         context.host.run(config),
+        node_ports::run(config, &context.node_port_ips),
         healthz::serve(config, &context.health)
     );
 }
@@ -155,11 +146,31 @@ async fn run_service_proxy(
     let families = caches
         .iter()
         .map(|cache| serve_family(config, cache, sync_errors, context));
+    // `biased`, so that the caches know the host before they get their first Service.
     tokio::join!(
+        biased;
+        track_host(caches, context),
         watch(Kind::Service, WatchedKind::Services),
         watch(Kind::EndpointSlice, WatchedKind::EndpointSlices),
         join_all(families),
     );
+}
+
+/// Passes the reserved ports and the addresses for node ports to the caches. Never returns.
+async fn track_host(caches: &[ServiceCache], context: &ProxyContext) {
+    let mut reserved = context.host.reserved.subscribe();
+    let mut node_port_ips = context.node_port_ips.subscribe();
+    loop {
+        for cache in caches {
+            let reserved = reserved.borrow_and_update().clone().unwrap_or_default();
+            let ips = node_port_ips.borrow_and_update().clone();
+            cache.update_host(reserved, &ips);
+        }
+        tokio::select! {
+            _ = reserved.changed() => {}
+            _ = node_port_ips.changed() => {}
+        }
+    }
 }
 
 /// Applies the rules of one IP family, and serves its health checks. Never returns.
@@ -169,17 +180,10 @@ async fn serve_family(
     sync_errors: &RuleSyncErrors,
     context: &ProxyContext,
 ) {
-    let health_checks = config.node_ip_of(cache.family()).map(|node_ip| {
-        service_health::run(
-            config,
-            node_ip,
-            cache.health_checks.subscribe(),
-            &context.health,
-        )
-    });
+    let checks = cache.health_checks.subscribe();
     tokio::join!(
         nftables::run_sync_loop(config, cache, "Services", sync_errors),
-        join_all(health_checks),
+        service_health::run(config, checks, &context.health),
         conflicts::report_conflicts(config, cache, &context.host, &context.events),
     );
 }

@@ -71,7 +71,8 @@ fn from_node(config: &NodeConfig, family: IpFamily, node: &Value) -> Option<Node
         addresses: config.node_ip_of(family).into_iter().collect(),
         pod_cidr: pod_cidr?.into(),
         service_cidr: cidr_of_family(&cluster.service_cidrs, family)?.into(),
-        // Filled in from the scan of the host.
+        // Filled in from the scans of the host.
+        node_port_addresses: Vec::new(),
         reserved: BTreeSet::new(),
     })
 }

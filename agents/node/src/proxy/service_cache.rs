@@ -1,6 +1,8 @@
 //! The Service proxy's cache of Services and EndpointSlices, from which the nftables rules are
 //! generated.
 
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
@@ -74,7 +76,10 @@ impl RuleSource for ServiceCache {
         self.health.update_finished(self.family);
         let trigger_times = self.state().trigger_times.finish_update();
         self.health.changes_programmed(self.family, &trigger_times);
-        let latest = self.state().proxy.health_checks();
+        let latest = self.with_proxy(|proxy| HealthChecks {
+            addresses: proxy.node_network().node_port_addresses.clone(),
+            by_port: proxy.health_checks(),
+        });
         self.health_checks.send_if_modified(|published| {
             let changed = *published != latest;
             *published = latest;
@@ -109,6 +114,18 @@ impl ServiceCache {
     /// Reads the proxy's state under its lock.
     pub(super) fn with_proxy<T>(&self, read: impl FnOnce(&Proxy) -> T) -> T {
         read(&self.state().proxy)
+    }
+
+    /// Applies a change of the host's reserved ports or addresses, and wakes the sync loop.
+    pub(super) fn update_host(
+        &self,
+        reserved: BTreeSet<SocketAddr>,
+        node_port_ips: &BTreeSet<IpAddr>,
+    ) {
+        let ips = node_port_ips.iter().copied();
+        let ips = ips.filter(|ip| IpFamily::of(*ip) == self.family);
+        self.state().proxy.update_host(reserved, ips.collect());
+        self.changed.notify_one();
     }
 
     /// Applies a reflector event and wakes the sync loop.

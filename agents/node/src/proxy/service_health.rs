@@ -1,7 +1,7 @@
 //! Serves `healthCheckNodePort`, on which load balancers check whether this node has local
 //! endpoints of a Service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -13,33 +13,39 @@ use super::healthz::ProxyHealth;
 use super::http_server::{Handler, Reply, immediate, json_reply, listen};
 use crate::config::NodeConfig;
 
-/// Health checks by `healthCheckNodePort`.
-pub(super) type HealthChecks = BTreeMap<u16, HealthCheck>;
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct HealthChecks {
+    /// The addresses that serve node ports.
+    pub(super) addresses: Vec<IpAddr>,
+    /// By `healthCheckNodePort`.
+    pub(super) by_port: BTreeMap<u16, HealthCheck>,
+}
 
-/// Runs one HTTP server for each port in `checks`, starting and stopping servers as the ports
-/// change.
+impl HealthChecks {
+    fn listen_addresses(&self) -> BTreeSet<SocketAddr> {
+        let ports = self.by_port.keys();
+        let on_each =
+            |port: &u16| Vec::from_iter(self.addresses.iter().map(|ip| (*ip, *port).into()));
+        ports.flat_map(on_each).collect()
+    }
+}
+
+/// Runs one HTTP server for each address and port in `checks`, starting and stopping servers as
+/// those change.
 pub(super) async fn run(
     config: &NodeConfig,
-    node_ip: IpAddr,
     mut checks: watch::Receiver<HealthChecks>,
     health: &Arc<ProxyHealth>,
 ) {
-    let mut servers: BTreeMap<u16, AbortOnDrop> = BTreeMap::new();
+    let mut servers: BTreeMap<SocketAddr, AbortOnDrop> = BTreeMap::new();
     loop {
-        let wanted: Vec<u16> = checks.borrow_and_update().keys().copied().collect();
-        servers.retain(|port, _| wanted.contains(port));
-        for port in wanted {
-            servers.entry(port).or_insert_with(|| {
-                let handler = build_handler(port, checks.clone(), Arc::clone(health));
-                AbortOnDrop::spawn(
-                    &config.env,
-                    "service health",
-                    listen(
-                        SocketAddr::new(node_ip, port),
-                        Arc::clone(&config.env),
-                        handler,
-                    ),
-                )
+        let wanted = checks.borrow_and_update().listen_addresses();
+        servers.retain(|address, _| wanted.contains(address));
+        for address in wanted {
+            servers.entry(address).or_insert_with(|| {
+                let handler = build_handler(address.port(), checks.clone(), Arc::clone(health));
+                let serve = listen(address, Arc::clone(&config.env), handler);
+                AbortOnDrop::spawn(&config.env, "service health", serve)
             });
         }
         if checks.changed().await.is_err() {
@@ -54,7 +60,12 @@ fn build_handler(
     health: Arc<ProxyHealth>,
 ) -> Handler {
     immediate(move |_| {
-        let check = checks.borrow().get(&port).cloned().unwrap_or_default();
+        let check = checks
+            .borrow()
+            .by_port
+            .get(&port)
+            .cloned()
+            .unwrap_or_default();
         build_response(&check, health.is_healthy())
     })
 }

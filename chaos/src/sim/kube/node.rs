@@ -212,6 +212,7 @@ impl Machine {
                 node: self.name.clone(),
                 zone: None,
                 addresses: Vec::new(),
+                node_port_addresses: Vec::new(),
                 pod_cidr,
                 service_cidr,
                 reserved: BTreeSet::new(),

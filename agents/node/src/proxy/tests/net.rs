@@ -16,7 +16,7 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// A thread in its own network namespace, which runs the jobs that it is sent.
 pub(super) struct Netns {
-    thread_id: i32,
+    pub(super) thread_id: i32,
     jobs: SyncSender<Job>,
 }
 

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use super::net::{Netns, TestNetwork, responses, wait_for_responses};
 use crate::api::feed_cache::FeedCache;
 use crate::api::feed_client::FeedClient;
-use crate::config::{NodeConfig, NodePolicy};
+use crate::config::{NetworkConfig, NodeConfig, NodePolicy, NodePortSelector};
 use crate::host::conntrack;
 use crate::proxy::serve;
 use crate::runtime::hollow::{HollowOptions, HollowRuntime};
@@ -33,6 +33,7 @@ fn node_network() -> NodeNetwork {
         node: "n1".into(),
         zone: None,
         addresses: vec![Ipv4Addr::new(10, 240, 0, 11).into()],
+        node_port_addresses: vec![Ipv4Addr::new(10, 240, 0, 11).into()],
         pod_cidr: "10.244.1.0/24".parse().unwrap(),
         service_cidr: "10.96.0.0/16".parse().unwrap(),
         reserved: BTreeSet::new(),
@@ -367,7 +368,11 @@ fn thousand_services_sync_in_seconds_and_update_incrementally() {
 }
 
 /// Runs only the agent's proxy, against a fake API server, until `stop` is set.
-async fn run_proxy(server_sender: SyncSender<FakeServer>, mut stop: watch::Receiver<bool>) {
+async fn run_proxy(
+    server_sender: SyncSender<FakeServer>,
+    network: NetworkConfig,
+    mut stop: watch::Receiver<bool>,
+) {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let server = FakeServer::new("10.244.1.0/24");
     let (url, _) = server.serve("127.0.0.1:0".parse().unwrap()).await;
@@ -388,7 +393,7 @@ async fn run_proxy(server_sender: SyncSender<FakeServer>, mut stop: watch::Recei
         data_dir: "/nowhere".into(),
         log_dir: "/nowhere".into(),
         cgroup_parent: String::new(),
-        network: Default::default(),
+        network,
         cluster_dns: None,
         labels: BTreeMap::new(),
         capacity: None,
@@ -416,6 +421,59 @@ async fn run_proxy(server_sender: SyncSender<FakeServer>, mut stop: watch::Recei
     }
 }
 
+/// Starts [`run_proxy`] on the node, and returns its server and its switch.
+fn start_proxy(net: &TestNetwork, network: NetworkConfig) -> (FakeServer, watch::Sender<bool>) {
+    let (server_sender, server_receiver) = sync_channel(1);
+    let (stop, stopped) = watch::channel(false);
+    net.node.spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        runtime.block_on(run_proxy(server_sender, network, stopped));
+    });
+    (server_receiver.recv().unwrap(), stop)
+}
+
+#[test]
+fn node_ports_are_served_on_the_selected_addresses_as_they_appear() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    let selector = NodePortSelector::Cidr("10.240.0.96/27".parse().unwrap());
+    let network = NetworkConfig {
+        node_port_addresses: vec![selector],
+        ..NetworkConfig::default()
+    };
+    // The node's thread will be busy with the proxy.
+    let node_thread = net.node.thread_id;
+    let (server, _stop) = start_proxy(&net, network);
+    let spec = json!({
+        "clusterIP": "10.96.0.5",
+        "type": "NodePort",
+        "ports": [{ "port": 80, "nodePort": 30080 }],
+    });
+    let web = json!({ "metadata": { "name": "web", "namespace": "default" }, "spec": spec });
+    let slice = endpoint_slice("web", &json!({ "port": 8080 }), &["10.244.1.2"]);
+    server.update_state(|s| {
+        s.log
+            .extend([("services", web, false), ("endpointslices", slice, false)])
+    });
+    wait_for_responses(&net.pods[1], "10.96.0.5:80", &responses(["one 10.244.1.3"]));
+
+    let add = format!("nsenter -t {node_thread} -n ip address add 10.240.0.100/32 dev eth0");
+    assert!(net.outside.sh(&add));
+    wait_for_responses(
+        &net.outside,
+        "10.240.0.100:30080",
+        &responses(["one 10.244.1.1"]),
+    );
+    assert_eq!(
+        net.outside.probe("10.240.0.11:30080", 1),
+        responses(["ConnectionRefused"])
+    );
+}
+
 /// Asserts that the health check eventually returns this status and body. It lags slightly behind
 /// the rules.
 fn assert_health_check(load_balancer: &Netns, status: &str, body: &str) {
@@ -439,16 +497,7 @@ fn proxy_tracks_endpoints_and_its_rules_outlive_the_agent() {
     let Some(net) = TestNetwork::new() else {
         return;
     };
-    let (server_sender, server_receiver) = sync_channel(1);
-    let (stop, stopped) = watch::channel(false);
-    net.node.spawn(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        runtime.block_on(run_proxy(server_sender, stopped));
-    });
-    let server = server_receiver.recv().unwrap();
+    let (server, stop) = start_proxy(&net, NetworkConfig::default());
     let port = json!({ "port": 8080 });
     let spec = json!({
         "clusterIP": "10.96.0.5",
@@ -514,16 +563,7 @@ fn agent_protects_cluster_ports_warns_about_host_ports_and_serves_healthz() {
     };
     net.node.serve("raft", 2380);
     net.node.serve("ssh", 22);
-    let (server_sender, server_receiver) = sync_channel(1);
-    let (stop, stopped) = watch::channel(false);
-    net.node.spawn(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        runtime.block_on(run_proxy(server_sender, stopped));
-    });
-    let server = server_receiver.recv().unwrap();
+    let (server, stop) = start_proxy(&net, NetworkConfig::default());
     for (name, cluster_ip, port) in [("raft", "10.96.0.5", 2380), ("ssh", "10.96.0.6", 22)] {
         let spec = json!({
             "clusterIP": cluster_ip,
