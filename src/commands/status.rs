@@ -88,6 +88,14 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
             .map(|entry| member_row(entry, report.now)),
         pids,
     );
+    let floating: Vec<_> = report.members.iter().filter_map(floating_row).collect();
+    if !floating.is_empty() {
+        print_table(
+            "SERVER FLOATING-ADDRESS STATE",
+            floating.into_iter(),
+            &BTreeMap::new(),
+        );
+    }
     let header = format!(
         "MEMORY BUDGET USED {}",
         MEMORY_CONSUMERS.join(" ").to_uppercase()
@@ -130,6 +138,16 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
     if report.problems.is_empty() {
         println!("no problems found");
     }
+}
+
+fn floating_row(member: &Member) -> Option<Vec<String>> {
+    let floating = member.floating_address.as_ref()?;
+    let state = if floating.held { "holder" } else { "standby" };
+    Some(vec![
+        member.name.clone(),
+        floating.address.clone(),
+        state.into(),
+    ])
 }
 
 fn member_row(member: &Member, now: i64) -> Vec<String> {

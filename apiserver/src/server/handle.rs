@@ -1,7 +1,7 @@
 //! Starts an API server, and controls it while it runs.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kontiki_base::env::Task;
@@ -38,6 +38,7 @@ pub struct ApiHandle {
     listener_state: watch::Sender<ListenerState>,
     local: LocalConnector,
     connections: ConnectionLimit,
+    closed_address: watch::Sender<Option<IpAddr>>,
     done: tokio::sync::watch::Receiver<bool>,
     tasks: Vec<Task>,
 }
@@ -96,6 +97,13 @@ impl ApiHandle {
     /// that is the same on every server. [`Self::problems`] leaves them out.
     pub fn unreachable_webhooks(&self) -> BTreeMap<String, Problem> {
         self.parts.egress.webhook_health.unreachable()
+    }
+
+    /// Returns the channel that names a local address whose connections are closed, including new
+    /// ones. A host that has lost an address cannot tell its clients any more, and their watches
+    /// would stay silent.
+    pub fn closed_address(&self) -> watch::Sender<Option<IpAddr>> {
+        self.closed_address.clone()
     }
 
     /// Returns the connector for clients in this process.
@@ -331,10 +339,11 @@ impl ApiServer {
         };
         let connections = ConnectionLimit::new();
         let limit = connections.clone();
+        let (closed_address, closed) = watch::channel(None);
         tasks.push(parts.env.spawn(
             "api-listener",
             Box::pin(async move {
-                accept_loop(listener, state_receiver, chain, limit, shutdown).await;
+                accept_loop(listener, state_receiver, chain, limit, closed, shutdown).await;
                 done.send_replace(true);
             }),
         ));
@@ -346,6 +355,7 @@ impl ApiServer {
             listener_state: state,
             local,
             connections,
+            closed_address,
             done: finished,
             tasks,
         })

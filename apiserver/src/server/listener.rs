@@ -1,6 +1,6 @@
 //! The API listener: TLS, HTTP/1.1 and HTTP/2, REST and gRPC on one port, and graceful shutdown.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,6 +83,7 @@ pub(super) async fn accept_loop(
     state: watch::Receiver<ListenerState>,
     chain: Arc<HandlerChain<Router>>,
     connections: ConnectionLimit,
+    closed_address: watch::Receiver<Option<IpAddr>>,
     shutdown: Shutdown,
 ) {
     let graceful = Arc::new(GracefulShutdown::new());
@@ -112,6 +113,7 @@ pub(super) async fn accept_loop(
                 let connection = Arc::new(Connection::new(&chain.budget, addr.ip()));
                 newcomers.add(&connection, chain.env.now_mono());
                 let close = connection.close.clone();
+                let closed = wait_until_closed(socket.local_addr().ok(), closed_address.clone());
                 let serving = serve_connection(
                     socket,
                     addr,
@@ -123,8 +125,11 @@ pub(super) async fn accept_loop(
                 );
                 let serving = close.run_until_cancelled_owned(Box::pin(serving));
                 let task = async move {
-                    if serving.await.is_none() {
-                        tracing::debug!(%addr, "closed a connection to free memory");
+                    tokio::select! {
+                        () = closed => {}
+                        served = serving => if served.is_none() {
+                            tracing::debug!(%addr, "closed a connection to free memory");
+                        },
                     }
                     drop(permit);
                 };
@@ -145,6 +150,15 @@ pub(super) async fn accept_loop(
         () = chain.env.sleep(DRAIN_TIMEOUT) => tracing::warn!(
             "graceful shutdown timed out with requests still in flight"
         ),
+    }
+}
+
+/// Completes when the local address of a connection is closed. See `ApiHandle::closed_address`.
+async fn wait_until_closed(local: Option<SocketAddr>, mut closed: watch::Receiver<Option<IpAddr>>) {
+    let local = local.map(|local| local.ip().to_canonical());
+    let is_local = |address: &Option<IpAddr>| address.is_some() && *address == local;
+    if closed.wait_for(is_local).await.is_err() {
+        std::future::pending().await
     }
 }
 

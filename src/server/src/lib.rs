@@ -6,6 +6,7 @@
 //! - `store_runtime`: runs a store member on its own threads.
 //! - `local_client`: the in-process channel from a server's controllers to its API server.
 //! - `fitness`: makes a sick server leave leadership and clients to the others.
+//! - `floating`: the API's floating address.
 //! - `diagnosis`: explains why a server cannot serve.
 //! - `status`: the status report and the web console.
 //! - `memory`: the memory budget of a server.
@@ -14,6 +15,7 @@
 pub mod agent;
 mod diagnosis;
 pub mod fitness;
+pub mod floating;
 mod local_client;
 pub mod memory;
 pub mod server;

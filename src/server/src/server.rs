@@ -108,6 +108,7 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
         store.service().clone(),
         &store_runtime.handle,
         collector.initial_state(&security.key_names()),
+        args.floating.api_address(),
     )?;
     let member = async {
         // Remembers a signal that arrives between two phases of the startup.
@@ -300,6 +301,7 @@ fn new_caches(
         root_ca_pem: root_ca,
         node_grace_period: args.node_monitor.node_monitor_grace_period,
         is_sandbox: args.sandbox,
+        load_balancer: args.floating.load_balancer(),
         ..Settings::default()
     };
     let caches = Caches::new(client, env, metrics, settings)?;
@@ -344,6 +346,7 @@ async fn publish_network(
     ),
 ) -> Result<()> {
     let network = network::establish(store.service(), &args.network).await?;
+    args.floating.validate_in(&network)?;
     // The copy is needed for the next start's certificates. A full disk must not stop the server.
     if let Err(error) = kontiki_cluster::client::network::save(&args.member.data_dir, &network) {
         tracing::warn!("cannot save the network settings: {error:#}");

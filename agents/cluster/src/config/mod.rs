@@ -12,6 +12,7 @@
 //! - `node_policy`: static pods, reserved resources, eviction and image garbage collection.
 //! - `kubelet`: the agent's other flags that the kubelet also has; part of `node_policy`.
 //! - `network`: the cluster's CIDRs and domain, and a node's pod network and DNS.
+//! - `floating`: the API's floating address, and the addresses of LoadBalancer Services.
 //! - `tls`: the certificate flags that both have.
 //! - `kube_apiserver`: the flags of the API server for envtest, which has no configuration file.
 //! - `heading`: the headings in `--help`.
@@ -25,6 +26,7 @@ pub mod agent;
 mod authorization;
 pub mod check;
 pub mod file;
+pub mod floating;
 mod hardening;
 pub(crate) mod heading;
 mod history;

@@ -7,6 +7,7 @@ use clap::{Args, ValueEnum};
 use kontiki_machinery::duration_flags::{parse_millis, parse_secs};
 use kontiki_registry::admission::node_port::NodePortRange;
 
+use super::floating::FloatingArgs;
 use super::heading;
 use super::history::HistoryArgs;
 use super::machine::MachineArgs;
@@ -168,6 +169,9 @@ pub struct ServerArgs {
 
     #[command(flatten)]
     pub network: NetworkArgs,
+
+    #[command(flatten)]
+    pub floating: FloatingArgs,
 
     #[command(flatten)]
     pub node_monitor: NodeMonitorArgs,

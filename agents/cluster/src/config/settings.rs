@@ -13,6 +13,7 @@ use crate::config::server::ServerArgs;
 
 pub const ENCRYPTION: &str = "--encryption-provider-config";
 const BACKUP_TO: &str = "--backup-to";
+const FLOATING_ADDRESS: &str = "--floating-address";
 const ISSUER: &str = "--service-account-issuer";
 const NODE_PORTS: &str = "--service-node-port-range";
 /// The settings that a migrated cluster gives to the servers that join it.
@@ -48,7 +49,14 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
         },
     ];
     let write_keys = join(keys.write.iter());
+    let load_balancer = args.floating.load_balancer();
+    let ranges = Vec::from_iter(load_balancer.ranges.iter().map(ToString::to_string));
     let leader_settings = [
+        (
+            "--disable-load-balancer",
+            load_balancer.is_disabled.to_string(),
+        ),
+        ("--load-balancer-ranges", join(ranges.iter())),
         ("--enable-experiments", args.enable_experiments.to_string()),
         (
             "--history-retention",
@@ -69,6 +77,9 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
     let others = other_settings.into_iter();
     let others = others.chain(args.security.shared_settings());
     settings.extend(others.map(|setting| equal(setting, Impact::None)));
+    // A server in another subnet has none.
+    let floating = args.floating.api_address();
+    settings.extend(floating.map(|ip| equal((FLOATING_ADDRESS, ip.to_string()), Impact::None)));
     settings
 }
 
@@ -77,6 +88,8 @@ pub(crate) fn flags_to_repeat(args: &ServerArgs, configured: &Settings) -> Vec<S
     of_server(args, &KeyNames::default())
         .into_iter()
         .map(|setting| setting.name)
+        // A joining server inherits this one.
+        .filter(|flag| flag != FLOATING_ADDRESS)
         .filter(|flag| configured.contains_key(flag.trim_start_matches('-')))
         .collect()
 }

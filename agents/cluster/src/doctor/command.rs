@@ -8,6 +8,7 @@ use clap::Args;
 use kontiki_control::cluster_network::Backend;
 use kontiki_control::proxy::reserved::DEFAULT_PROXY_METRICS_ADDRESS;
 
+use super::floating;
 use super::machine::Machine;
 use super::network::{NodePorts, check_node_ports};
 use super::report::{Check, Finding};
@@ -120,6 +121,11 @@ async fn check_server(args: &DoctorArgs, server: &ServerArgs) -> Result<Vec<Find
     findings.extend(machine.check_advertised(false));
     let listeners = [server.listen_api, peer_listen_address(&server.member)];
     findings.extend(machine.check_reachable(&listeners));
+    if let Some(address) = server.floating.api_address() {
+        let api = SocketAddr::new(address, server.listen_api.port());
+        let cluster = floating::saved_pin(&server.member.data_dir).ok();
+        findings.push(floating::check(api, cluster).await);
+    }
     findings.push(check_backups(server, &args.config).await);
     Ok(findings)
 }

@@ -2,12 +2,13 @@
 //! `kontiki doctor` and `install` run these checks.
 //!
 //! - `report`: the findings.
-//! - `kernel`, `runtime`, `network`, `closed_ports`: the checks.
+//! - `kernel`, `runtime`, `network`, `closed_ports`, `floating`: the checks.
 //! - `machine`: which checks apply to which role.
 //! - `command`: `kontiki doctor`.
 
 mod closed_ports;
 pub mod command;
+pub(crate) mod floating;
 mod kernel;
 pub(crate) mod machine;
 pub(crate) mod network;

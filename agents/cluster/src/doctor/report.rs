@@ -14,6 +14,7 @@ pub enum Check {
     Cni,
     Ranges,
     Address,
+    Floating,
     Ports,
     Firewall,
     Clock,

@@ -85,7 +85,20 @@ pub(crate) fn unspecified_ip(ip: IpAddr) -> IpAddr {
 pub fn source_ip_for(destination: SocketAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((unspecified_ip(destination.ip()), 0)).ok()?;
     socket.connect(destination).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+    let source = socket.local_addr().ok()?.ip();
+    Some(
+        subnet_address_beside(source)
+            .filter(|_| source == destination.ip())
+            .unwrap_or(source),
+    )
+}
+
+/// If `ip` has no subnet of its own, as a floating address, returns the address of its interface
+/// whose subnet contains it. A host reaches its own floating address from that address.
+fn subnet_address_beside(ip: IpAddr) -> Option<IpAddr> {
+    let (device, _) = interfaces().find(|(_, network)| *network == IpNet::from(ip))?;
+    let mut others = interfaces().filter(|(name, network)| *name == device && network.addr() != ip);
+    others.find_map(|(_, network)| network.contains(&ip).then(|| network.addr()))
 }
 
 /// Returns the host's IP addresses, each with the name of its interface and its prefix length.
@@ -125,16 +138,18 @@ pub(crate) fn sibling_ip(ip: IpAddr) -> Option<IpAddr> {
         .find(|other| !temporary.contains(other))
 }
 
-/// Returns the IPv6 addresses that the kernel will soon replace (privacy extensions).
+/// Returns the IPv6 addresses that the kernel will soon replace (privacy extensions) or remove
+/// (floating addresses).
 fn temporary_ipv6_addresses() -> Vec<IpAddr> {
     const IFA_F_TEMPORARY: u32 = 0x01;
+    const IFA_F_DEPRECATED: u32 = 0x20;
     // Without this file, the host has no IPv6.
     let table = std::fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
     let parse = |line: &str| {
         let mut columns = line.split_whitespace();
         let address = Ipv6Addr::from_bits(u128::from_str_radix(columns.next()?, 16).ok()?);
         let flags = u32::from_str_radix(columns.nth(3)?, 16).ok()?;
-        (flags & IFA_F_TEMPORARY != 0).then_some(address.into())
+        (flags & (IFA_F_TEMPORARY | IFA_F_DEPRECATED) != 0).then_some(address.into())
     };
     table.lines().filter_map(parse).collect()
 }

@@ -3,7 +3,7 @@
 //!
 //! - `args`: their flags.
 //! - `installer`: the shared steps, such as merging settings and waiting for readiness.
-//! - `preflight`: the checks of the host.
+//! - `preflight`, `floating`: the checks of the host, and of the floating address.
 //! - `systemd`: the systemd unit.
 //! - `restore`: reads a snapshot of Kontiki, kubeadm or k3s.
 //! - `recover`: prepares the last surviving server to become a cluster of its own.
@@ -12,6 +12,7 @@
 
 pub mod agent;
 pub mod args;
+mod floating;
 mod installer;
 mod preflight;
 mod recover;

@@ -13,6 +13,7 @@ use kontiki_proto::machine::{JoinRequest, Machine, Nothing};
 use serde_json::json;
 
 use super::args::{RestoreArgs, ServerInstallArgs};
+use super::floating;
 use super::installer::{Installer, SettingsParser};
 use super::recover::Recovery;
 use super::restore::{self, Restore, Rollback};
@@ -64,6 +65,7 @@ pub async fn run(
         let snapshot = install.restore.context("--dry-run requires --restore")?;
         return Box::pin(restore::dry_run(&mut installer, &snapshot, flags)).await;
     }
+    Box::pin(floating::check(&installer)).await?;
     let mut recovery = None;
     if install.recover {
         let prepared = recovery.insert(Box::pin(super::recover::prepare(&mut installer)).await?);
@@ -197,6 +199,7 @@ async fn bootstrap(
     }
     let restored = source.as_ref().map(Restore::network).transpose()?.flatten();
     let ip = server_host::choose_addresses(installer, restored.as_ref())?;
+    Box::pin(floating::inherit(installer)).await?;
     let network = Box::pin(server_host::check(
         installer,
         ip,
@@ -206,6 +209,7 @@ async fn bootstrap(
     ))
     .await?;
     let args = server_args(installer)?;
+    args.floating.validate_in(&network)?;
     let peer = SocketAddr::new(ip, peer_listen_address(&args.member).port());
     let dir = args.member.data_dir.join(PKI_DIR);
     // Sign CSRs with the node CA. The API server trusts those certificates, but they cannot be used
@@ -347,6 +351,13 @@ fn write_client_configs(
         "users": [{ "name": "admin", "user": user }],
     });
     set_context(&mut kubeconfig, DEFAULT_CONTEXT, &cluster, "admin");
+    // The current context stays local, because the address has no holder without a quorum.
+    if let Some(address) = args.floating.api_address() {
+        let api = SocketAddr::new(address, args.listen_api.port());
+        let mut cluster = cluster;
+        cluster["server"] = format!("https://{api}").into();
+        set_context(&mut kubeconfig, "floating", &cluster, "admin");
+    }
     write_private(
         &installer.file.path.with_file_name("kubeconfig"),
         &format!("{kubeconfig:#}\n"),

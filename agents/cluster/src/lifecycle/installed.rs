@@ -44,6 +44,8 @@ pub struct InstalledServer {
     pub(crate) lifetime: i64,
     /// Advertised address of the API server. `None` for a witness.
     pub api: Option<SocketAddr>,
+    /// The floating address, with the API's port.
+    pub(super) floating_api: Option<SocketAddr>,
     pub(crate) peer_url: String,
     client_url: String,
     /// The IDs of this server's keys.
@@ -65,7 +67,11 @@ pub struct InstalledServer {
 /// Rejects flags that contradict each other. Has no side effects.
 pub fn validate_args(args: &ServerArgs) -> Result<()> {
     reject_ineffective_flags(args)?;
-    args.network.resolve(load_saved(&args.member.data_dir)?)?;
+    let saved = load_saved(&args.member.data_dir)?;
+    saved
+        .iter()
+        .try_for_each(|network| args.floating.validate_in(network))?;
+    args.network.resolve(saved)?;
     Ok(member_config(&args.member, &args.tls, Arc::new(SystemEnv::new()))?.validate()?)
 }
 
@@ -91,6 +97,12 @@ fn reject_ineffective_flags(args: &ServerArgs) -> Result<()> {
             || args.backups().is_some(),
         "backup-changes, backup-every and backup-keep have no effect, because this server takes no \
          backups: set backup-to"
+    );
+    args.floating.validate(args.listen_api)?;
+    ensure!(
+        args.floating.api_address().is_none() || args.tls.installed && !witness,
+        "floating-address can be set only on servers that were set up with `kontiki server \
+         install`, and not on a witness"
     );
     if args.tls.installed {
         let has_no_server_lists = args.api_servers.is_empty() && args.api_endpoints.is_empty();
@@ -155,7 +167,9 @@ impl InstalledServer {
         let listening = [args.listen_api.ip(), args.member.listen_client.ip(), ip]
             .into_iter()
             .filter(|ip| !ip.is_unspecified());
+        let floating_ip = args.floating.api_address();
         let own_names = listening
+            .chain(floating_ip)
             .map(|ip| ip.to_string())
             .chain([args.member.name.clone()])
             .chain(args.machine.tls_san.clone())
@@ -183,6 +197,7 @@ impl InstalledServer {
                 .certificate_lifetime
                 .unwrap_or(DEFAULT_LIFETIME_SECS),
             api: (!args.machine.witness).then(|| SocketAddr::new(ip, args.listen_api.port())),
+            floating_api: floating_ip.map(|ip| SocketAddr::new(ip, args.listen_api.port())),
             peer_url: url(peer_listen_address(&args.member)),
             client_url: url(args.member.listen_client),
             own_names,

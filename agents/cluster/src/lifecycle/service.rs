@@ -407,6 +407,8 @@ impl Machines for MachinesService {
         Ok(Response::new(pb::Description {
             epoch: Some(epoch.to_message(&self.installed.cas()).map_err(internal)?),
             servers,
+            floating_address: (self.installed.floating_api)
+                .map_or_else(String::new, |api| api.to_string()),
             ready,
             now: unix_now(),
             lifetime: self.installed.lifetime,

@@ -61,6 +61,11 @@ pub struct UpArgs {
     #[command(flatten)]
     pub(crate) network: NetworkArgs,
 
+    /// Give each LoadBalancer Service its own address in the nodes' subnet, which this machine can
+    /// reach, instead of the nodes' addresses
+    #[arg(long)]
+    pub(crate) load_balancer_addresses: bool,
+
     /// Run the cluster in the background, and return when it is ready
     #[arg(long)]
     pub(crate) detach: bool,

@@ -111,6 +111,9 @@ impl<'a> Planner<'a> {
         ]);
         command.extend(to_flags(&cluster.network).map(|(name, value)| flag(name, value)));
         command.extend(self.state.sandbox.iter().flat_map(Sandbox::server_flags));
+        if let Some(testbed) = self.testbed.filter(|_| self.args.load_balancer_addresses) {
+            command.push(flag("load-balancer-ranges", testbed.load_balancer_ranges()));
+        }
         command.extend(self.args.pool.server_flags(layout));
         Ok(ProcessSpec::new(name, command, layout.log_file(name)))
     }

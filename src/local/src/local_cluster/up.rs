@@ -71,6 +71,11 @@ async fn prepare(args: &UpArgs, layout: &Layout) -> Result<State> {
     };
     publish::check(&args.publish, runtime == "cri" && args.nodes > 0)?;
     args.containers.prepare(layout, runtime == "cri")?;
+    anyhow::ensure!(
+        runtime == "cri" || !args.load_balancer_addresses,
+        "--load-balancer-addresses needs nodes with real containers, but this cluster simulates its \
+         pods"
+    );
     let existing_network = previous.as_ref().map(|_| layout.network()).transpose()?;
     let network = args.network.resolve(existing_network)?;
     if let Some(range) = network

@@ -101,6 +101,11 @@ impl Testbed {
         self.plan.host_ip(self.plan.network.primary_family())
     }
 
+    /// Returns the value of `--load-balancer-ranges` for the addresses that no node gets.
+    pub(crate) fn load_balancer_ranges(&self) -> String {
+        self.plan.load_balancer_ranges()
+    }
+
     /// Starts all nodes. Running nodes and their pods are left alone; broken or partly created ones
     /// are recreated. Blocks for about half a second per new node.
     ///

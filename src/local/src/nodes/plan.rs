@@ -14,6 +14,8 @@ use crate::host::routes::HostRoute;
 /// Limited by the /24 subnet, in which .1 (bridge), .254 (host) and ten spare addresses are
 /// reserved.
 const MAX_NODES: usize = 200;
+/// The first and last host number for LoadBalancer Services. They follow those of the nodes.
+const LOAD_BALANCER_HOSTS: [u8; 2] = [211, 250];
 /// `sun_path` holds 108 bytes, including the terminating NUL.
 const MAX_SOCKET_PATH: usize = 107;
 
@@ -175,6 +177,14 @@ impl Plan {
     /// Returns the bridge's own address. It has one in IPv4 even if the nodes do not.
     pub(super) fn bridge_ip(&self, family: IpFamily) -> IpAddr {
         self.address(family, self.bridge_address.octets()[3])
+    }
+
+    pub(super) fn load_balancer_ranges(&self) -> String {
+        let range = |family| {
+            let [first, last] = LOAD_BALANCER_HOSTS.map(|host| self.address(family, host));
+            format!("{first}-{last}")
+        };
+        Vec::from_iter(self.network.families().into_iter().map(range)).join(",")
     }
 
     /// Returns the plan of the node with this one-based index, whether or not it is in `nodes`.

@@ -115,6 +115,7 @@ impl Collector<'_> {
         monitor.update(|state| {
             state.vitals = vitals;
             state.credentials = credentials.map(Arc::new).or(state.credentials.take());
+            state.closed_address = server.map(|server| server.api.closed_address());
             state.fitness.problems = problems;
             state.fitness.settings = settings.unwrap_or_default();
             if let Some(url) = api_url.filter(|_| is_ready) {
@@ -241,7 +242,10 @@ pub(crate) fn announce_shutdown(monitor: &Monitor) {
         "stopping",
         affecting(problem, Impact::Failed, Duration::ZERO),
     );
-    monitor.update(|state| state.fitness.problems = vec![problem]);
+    monitor.update(|state| {
+        state.fitness.problems = vec![problem];
+        state.is_stopping = true;
+    });
 }
 
 fn certificate_validity(certificate: &Path) -> Option<(i64, i64)> {

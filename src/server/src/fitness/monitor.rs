@@ -4,12 +4,13 @@
 //! keeps working when they hang. The rest of the server hands it a [`LocalState`] from time to time.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use futures::stream::FuturesUnordered;
 use kontiki_base::ids::MemberId;
 use kontiki_base::net::NetError;
@@ -31,6 +32,7 @@ use super::reports::Reports;
 use super::self_check::SelfCheck;
 use super::watchdog::Pulse;
 use super::{assess, problem};
+use crate::floating::{Holder, Interface, Readiness, SharedLease, SystemInterface};
 
 const JUDGE_INTERVAL: Duration = Duration::from_millis(250);
 /// Reports are also sent at once when their problems or probes change.
@@ -38,6 +40,8 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a starting server waits for its store to load the membership. A new member has none.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_millis(200);
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Longer than a failover of the floating address, and than the start of a cluster.
+const FLOATING_ADDRESS_DELAY: Duration = Duration::from_secs(8);
 
 /// What the rest of the server knows about itself.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +52,9 @@ pub(crate) struct LocalState {
     pub(crate) credentials: Option<Arc<ApiConfig>>,
     /// `None` until the controllers exist.
     pub(crate) overruns: Option<OverrunWatch>,
+    /// See `ApiHandle::closed_address`. `None` until the API server runs.
+    pub(crate) closed_address: Option<watch::Sender<Option<IpAddr>>>,
+    pub(crate) is_stopping: bool,
 }
 
 /// The handle of the thread, which stops when this is dropped.
@@ -57,6 +64,7 @@ pub(crate) struct Monitor {
     has_heard_peers: watch::Receiver<bool>,
     pulse: Pulse,
     is_stopped: watch::Sender<bool>,
+    address_lease: Arc<SharedLease>,
 }
 
 impl Monitor {
@@ -64,11 +72,16 @@ impl Monitor {
         store: Arc<Service>,
         platform: Arc<dyn Platform>,
         initial: LocalState,
+        floating_address: Option<IpAddr>,
     ) -> (Self, Thread) {
         let state = watch::Sender::new(initial);
+        let boot_id = store.env.random_u64();
+        let address_lease = SharedLease::new(store.env.now_mono(), boot_id, floating_address);
+        let address_lease = Arc::new(address_lease);
         let thread = Thread {
-            reports: Reports::register(&store),
-            boot_id: store.env.random_u64(),
+            reports: Reports::register(&store, address_lease.clone()),
+            address_lease: address_lease.clone(),
+            boot_id,
             store,
             platform,
             state: state.subscribe(),
@@ -86,6 +99,7 @@ impl Monitor {
             has_heard_peers: thread.has_heard_peers.subscribe(),
             pulse: thread.pulse.clone(),
             is_stopped: watch::Sender::new(false),
+            address_lease,
         };
         (monitor, thread)
     }
@@ -95,8 +109,11 @@ impl Monitor {
         store: Arc<Service>,
         store_runtime: &Handle,
         initial: LocalState,
+        floating_address: Option<IpAddr>,
     ) -> Result<Self> {
-        let (monitor, thread) = Self::new(store, Arc::new(SystemPlatform), initial);
+        let platform = Arc::new(SystemPlatform);
+        let (monitor, thread) = Self::new(store, platform, initial, floating_address);
+        let interface = floating_address.map(|ip| Box::new(SystemInterface::new(ip)) as Box<_>);
         store_runtime.spawn(thread.store_pulse.clone().run());
         let mut stopped = monitor.is_stopped.subscribe();
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -106,7 +123,7 @@ impl Monitor {
         let run = move || {
             runtime.block_on(async {
                 tokio::select! {
-                    () = Box::pin(thread.run()) => {}
+                    () = Box::pin(thread.run(interface)) => {}
                     _ = stopped.wait_for(|is_stopped| *is_stopped) => {}
                 }
             });
@@ -142,6 +159,7 @@ impl Monitor {
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut LocalState)) {
         self.state.send_modify(change);
+        self.address_lease.changed.notify_one();
     }
 
     pub(crate) fn state(&self) -> watch::Receiver<LocalState> {
@@ -165,6 +183,7 @@ pub(super) struct Thread {
     platform: Arc<dyn Platform>,
     boot_id: u64,
     reports: Arc<Reports>,
+    address_lease: Arc<SharedLease>,
     state: watch::Receiver<LocalState>,
     probes: watch::Sender<Vec<pb::Probe>>,
     /// Why the last exchange with a member failed.
@@ -178,14 +197,20 @@ pub(super) struct Thread {
 }
 
 impl Thread {
-    pub(super) async fn run(&self) {
+    /// `interface` is for the floating address, if this server has one.
+    pub(super) async fn run(&self, interface: Option<Box<dyn Interface>>) {
         let prober = Prober {
             store: &self.store,
             reports: &self.reports,
             platform: &*self.platform,
             credentials: &|| self.state.borrow().credentials.clone(),
         };
+        let holder = interface.map(|interface| {
+            let holder = Holder::new(&self.store, &self.address_lease, interface);
+            Box::pin(holder.run(|| self.readiness()))
+        });
         tokio::join!(
+            OptionFuture::from(holder),
             self.judge_forever(),
             self.exchange_forever(),
             prober.run(&self.probes),
@@ -236,6 +261,17 @@ impl Thread {
         }
     }
 
+    fn readiness(&self) -> Readiness {
+        let state = self.state.borrow();
+        let mut problems = state.fitness.problems.iter();
+        Readiness {
+            is_serving: !state.fitness.api_url.is_empty() && !state.is_stopping,
+            is_ready: problems.all(|problem| problem.cause != problem::NOT_READY),
+            is_fit: self.verdict.borrow().unfit_reason.is_none(),
+            closed_address: state.closed_address.clone(),
+        }
+    }
+
     fn overruns(&self) -> Option<OverrunWatch> {
         self.state.borrow().overruns.clone()
     }
@@ -250,6 +286,10 @@ impl Thread {
         fitness.member_id = self.store.status.borrow().id.get();
         fitness.boot_id = self.boot_id;
         fitness.problems.extend(problems);
+        let delayed = |found| problem::affecting(found, pb::Impact::None, FLOATING_ADDRESS_DELAY);
+        fitness
+            .problems
+            .extend(self.address_lease.problem().map(delayed));
         if let Some(overruns) = overruns {
             overruns.report(&mut fitness);
         }
@@ -314,6 +354,7 @@ impl Thread {
                 Some(()) = rounds.next() => continue,
                 _ = interval.tick() => {}
                 _ = changed.changed() => {}
+                () = self.address_lease.must_exchange.notified() => {}
             }
             rounds.push(self.exchange_with_all());
         }

@@ -13,6 +13,7 @@ use kontiki_store::service::Service;
 use tokio::sync::watch;
 
 use super::assess::Member;
+use crate::floating::SharedLease;
 
 /// A member whose last report is older is left out, like one that is down.
 const MAX_REPORT_AGE: Duration = Duration::from_millis(2_500);
@@ -26,17 +27,20 @@ pub(super) struct Reports {
     peers: watch::Sender<BTreeMap<MemberId, (MonoTime, Vitals)>>,
     /// The witnesses and the unfit servers.
     cannot_lead: watch::Sender<Vec<MemberId>>,
+    /// A response carries the grant of the claim in its request.
+    address_lease: Arc<SharedLease>,
 }
 
 impl Reports {
     /// Creates the reports, and registers them with the store.
-    pub(super) fn register(store: &Arc<Service>) -> Arc<Self> {
+    pub(super) fn register(store: &Arc<Service>, address_lease: Arc<SharedLease>) -> Arc<Self> {
         let reports = Arc::new(Self {
             store: Arc::downgrade(store),
             env: store.env.clone(),
             local: watch::Sender::default(),
             peers: watch::Sender::default(),
             cannot_lead: watch::Sender::default(),
+            address_lease,
         });
         store.membership.set_vitals_handler(reports.clone());
         reports
@@ -92,7 +96,10 @@ impl VitalsHandler for Reports {
     fn local(&self) -> Option<Vitals> {
         let store = self.store.upgrade()?;
         let raft = store.raft_status();
-        let vitals = self.local.borrow().clone();
+        let mut vitals = self.local.borrow().clone();
+        if let Some(fitness) = &mut vitals.fitness {
+            fitness.address_lease = Some(self.address_lease.report());
+        }
         Some(Vitals {
             version: env!("CARGO_PKG_VERSION").into(),
             term: raft.term.get(),
@@ -114,10 +121,12 @@ impl VitalsHandler for Reports {
     }
 
     fn receive(&self, vitals: Vitals) {
-        let Some(id) = vitals.fitness.as_ref().map(|report| report.member_id) else {
+        let Some(report) = &vitals.fitness else {
             return;
         };
+        let id = report.member_id;
         let now = self.env.now_mono();
+        self.address_lease.receive(now, report);
         self.peers.send_modify(|peers| {
             peers.retain(|_, (at, _)| now.since(*at) <= MAX_REPORT_AGE);
             peers.insert(MemberId::new(id), (now, vitals));

@@ -11,21 +11,28 @@ use super::judge::Verdict;
 use super::local::{COLLECT_INTERVAL, not_ready};
 use super::monitor::{LocalState, Monitor};
 pub use super::platform::Platform;
+use crate::floating::Interface;
 
 /// The fitness monitor of a simulated server. Its only local problem is that it is not ready.
 pub struct SimulatedMonitor(Monitor);
 
 impl SimulatedMonitor {
     /// Spawns the monitor beside the store, so that it keeps running while the server hangs.
-    pub fn start(store: &Arc<Service>, platform: Arc<dyn Platform>, api: ApiConfig) -> Self {
+    pub fn start(
+        store: &Arc<Service>,
+        platform: Arc<dyn Platform>,
+        api: ApiConfig,
+        interface: Option<Box<dyn Interface>>,
+    ) -> Self {
         let initial = LocalState {
             credentials: Some(Arc::new(api)),
             ..LocalState::default()
         };
-        let (monitor, thread) = Monitor::new(store.clone(), platform, initial);
+        let address = interface.as_ref().map(|interface| interface.address());
+        let (monitor, thread) = Monitor::new(store.clone(), platform, initial, address);
         let store_pulse = thread.store_pulse.clone();
         let run = async move {
-            tokio::join!(biased; thread.run(), store_pulse.run());
+            tokio::join!(biased; thread.run(interface), store_pulse.run());
         };
         let _detached = store.env.spawn("fitness", Box::pin(run));
         Self(monitor)

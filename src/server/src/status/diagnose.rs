@@ -3,6 +3,7 @@
 
 use super::report::{Backup, Member, Problem, Role, StatusReport, format_age};
 use crate::fitness::problem::{BEHIND, CLOCK, FILE_DESCRIPTORS, MEMORY, NO_LEADER, UNREACHABLE};
+use crate::floating::{FLOATING_ADDRESS, NO_HOLDER};
 
 /// A member that is further behind is reported.
 const MAX_LAG_ENTRIES: u64 = 1_000;
@@ -19,11 +20,14 @@ const MIN_BACKUP_GRACE_SECS: i64 = 600;
 /// exact, so they replace derived problems with the same machine and cause.
 pub(super) fn problems(report: &StatusReport, reported: &[Problem]) -> Vec<Problem> {
     let quorum = quorum_problem(report);
+    let mut floating = report.members.iter().flat_map(|m| &m.floating_address);
+    let has_holder = floating.any(|floating| floating.held);
     let of_member = |member: &Member| {
         let mut problems: Vec<Problem> = reported
             .iter()
             .filter(|problem| problem.machine == member.name)
             .filter(|problem| quorum.is_none() || problem.cause != NO_LEADER)
+            .filter(|problem| !has_holder || problem.cause != NO_HOLDER)
             .cloned()
             .collect();
         // These causes explain why a member does not respond.
@@ -48,7 +52,37 @@ pub(super) fn problems(report: &StatusReport, reported: &[Problem]) -> Vec<Probl
             Problem::new(name, "node", format!("{name} {issue}"), remedy)
         })
     });
-    quorum.iter().cloned().chain(members).chain(nodes).collect()
+    let cluster = quorum
+        .iter()
+        .cloned()
+        .chain(floating_address_problem(report));
+    cluster.chain(members).chain(nodes).collect()
+}
+
+/// Reports a floating address that cannot move, because only one of several servers has the setting.
+fn floating_address_problem(report: &StatusReport) -> Option<Problem> {
+    let members = report.members.iter();
+    let servers = members.filter_map(|member| Some((member, member.floating_address.as_ref()?)));
+    let [(server, floating)] = Vec::from_iter(servers)[..] else {
+        return None;
+    };
+    // A member that is down may have it. A witness reports no use of memory.
+    let is_server = |member: &&Member| member.vitals.iter().any(|v| !v.memory.is_empty());
+    let are_all_up = report.members.iter().all(|member| member.vitals.is_some());
+    let address = &floating.address;
+    (are_all_up && report.members.iter().filter(is_server).count() > 1).then(|| {
+        Problem::new(
+            "",
+            FLOATING_ADDRESS,
+            format!(
+                "only {} can hold the floating address {address}",
+                server.name
+            ),
+            format!(
+                "run on the other servers: kontiki server install --floating-address {address}"
+            ),
+        )
+    })
 }
 
 fn quorum_problem(report: &StatusReport) -> Option<Problem> {
@@ -223,7 +257,7 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::report::Vitals;
+    use crate::status::report::{FloatingAddress, Vitals};
 
     fn problems_after(change: impl FnOnce(&mut [Member])) -> Vec<String> {
         let vitals = Vitals {
@@ -236,7 +270,7 @@ mod tests {
             role,
             votes: role != Role::Learner,
             vitals: Some(vitals.clone()),
-            unfit: false,
+            ..Member::default()
         };
         let mut members = [
             ("a", Role::Follower),
@@ -256,6 +290,29 @@ mod tests {
             .into_iter()
             .map(|problem| problem.what)
             .collect()
+    }
+
+    #[test]
+    fn floating_address_needs_a_second_server_if_the_cluster_has_one() {
+        let problems = |servers: usize, with_address: usize| {
+            problems_after(|members| {
+                for vitals in members[..servers].iter_mut().flat_map(|m| &mut m.vitals) {
+                    vitals.memory.insert("objects".into(), 0);
+                    vitals.memory_budget = 1;
+                }
+                for member in &mut members[..with_address] {
+                    member.floating_address = Some(FloatingAddress {
+                        address: "192.0.2.1".into(),
+                        held: false,
+                    });
+                }
+            })
+        };
+        assert_eq!(
+            problems(2, 1),
+            ["only a can hold the floating address 192.0.2.1"]
+        );
+        assert!(problems(1, 1).is_empty() && problems(3, 2).is_empty());
     }
 
     #[test]

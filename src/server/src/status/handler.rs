@@ -119,6 +119,7 @@ async fn build_report(
             votes: !member.learner,
             vitals,
             unfit: verdict.unfit.contains_key(&member.id),
+            floating_address: reported.and_then(floating_address),
         }
     });
     let mut report = StatusReport {
@@ -143,6 +144,14 @@ async fn build_report(
         .problems
         .extend(stored_state::problems(store, caches).await);
     report
+}
+
+fn floating_address(vitals: &pb::Vitals) -> Option<report::FloatingAddress> {
+    let lease = vitals.fitness.as_ref()?.address_lease.as_ref()?;
+    (!lease.address.is_empty()).then(|| report::FloatingAddress {
+        address: lease.address.clone(),
+        held: lease.holds,
+    })
 }
 
 /// Returns the problems that the members have reported, or that comparing their reports has shown.

@@ -54,6 +54,17 @@ pub struct Member {
     pub vitals: Option<Vitals>,
     /// Whether the server leaves clients to fitter ones.
     pub unfit: bool,
+    /// `None` for a member that is down or has no `--floating-address`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub floating_address: Option<FloatingAddress>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct FloatingAddress {
+    pub address: String,
+    /// Whether this member holds it.
+    pub held: bool,
 }
 
 /// The health measurements that a member reports about itself.

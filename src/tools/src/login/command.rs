@@ -100,9 +100,12 @@ pub async fn run(args: LoginArgs) -> Result<()> {
         server,
         listen,
     };
-    profile.cert_manager(&dir).enroll(Some(&token)).await?;
+    let manager = profile.cert_manager(&dir);
+    manager.enroll(Some(&token)).await?;
     profile.write(&dir)?;
-    add_contexts(&mut config, &context, &profile, &dir)?;
+    let (_, cluster) = manager.client()?.describe().await?;
+    let floating = Some(cluster.floating_address).filter(|address| !address.is_empty());
+    add_contexts(&mut config, &context, &profile, &dir, floating)?;
     std::fs::create_dir_all(path.with_file_name(""))
         .with_context(|| format!("cannot create the parent directory of {}", path.display()))?;
     write_private(&path, &format!("{config:#}\n"))?;
@@ -114,8 +117,15 @@ pub async fn run(args: LoginArgs) -> Result<()> {
     Ok(())
 }
 
-/// Adds one context that points to the local proxy, and one context for each server.
-fn add_contexts(config: &mut Value, context: &str, profile: &Profile, dir: &Path) -> Result<()> {
+/// Adds one context that points to the local proxy, one for each server, and one for the `floating`
+/// address.
+fn add_contexts(
+    config: &mut Value,
+    context: &str,
+    profile: &Profile,
+    dir: &Path,
+    floating: Option<String>,
+) -> Result<()> {
     let binary =
         std::env::current_exe().context("cannot determine the path of the kontiki binary")?;
     let (binary, profile_dir) = binary.to_str().zip(dir.to_str()).context(
@@ -142,6 +152,7 @@ fn add_contexts(config: &mut Value, context: &str, profile: &Profile, dir: &Path
     for (name, url) in [(context.to_owned(), format!("https://{}", profile.listen))]
         .into_iter()
         .chain(per_server)
+        .chain(floating.map(|api| (format!("{context}-floating"), format!("https://{api}"))))
     {
         let cluster = json!({"server": url, "certificate-authority": ca});
         set_context(config, &name, &cluster, context);
