@@ -227,7 +227,8 @@ impl Findings {
 
     fn add_vacuous(&mut self, plan: &Plan, check: &'static str, missing: &[&str]) {
         let is_required = !plan.expect.checks.is_empty()
-            || plan.workload.required_checks().any(|name| name == check);
+            || plan.workload.required_checks().any(|name| name == check)
+            || plan.topology.floating_address && check == crate::check::users::one_owner::NAME;
         if is_required {
             let reason = check::counters::describe_missing(missing);
             self.vacuous.push(format!("{check} {reason}"));
@@ -425,6 +426,7 @@ impl Findings {
             );
         }
         print!("{}", service::summary(history));
+        print!("{}", crate::measure::floating::summary(history));
         let outcomes: Vec<String> = impact::count_outcomes(history)
             .iter()
             .map(|(outcome, count)| format!("{count} {outcome}"))

@@ -1,6 +1,7 @@
 //! End-to-end tests of the `kontiki` binary. They share one test binary so that linking happens
 //! only once.
 
+mod addresses;
 mod autoscaling;
 mod bench_cluster;
 mod bench_kube;

@@ -51,7 +51,7 @@ metadata: {name: more}
 spec: {cidrs: [10.44.0.0/24]}
 ";
 
-fn start(flags: &str) -> Option<CriCluster> {
+pub(crate) fn start(flags: &str) -> Option<CriCluster> {
     let cluster = CriCluster::start_with(2, &flags.split(' ').collect::<Vec<_>>())?;
     cluster.apply(MANIFESTS);
     cluster.kubectl("wait --for=condition=Ready pod/web pod/client --timeout=120s");
@@ -87,7 +87,7 @@ fn hosts(cluster: &CriCluster, object: &str, path: &str) -> Vec<String> {
 }
 
 /// Runs a shell command in the network namespace of the node with this zero-based index.
-fn on_node(cluster: &CriCluster, index: usize, command: &str) -> Output {
+pub(crate) fn on_node(cluster: &CriCluster, index: usize, command: &str) -> Output {
     let pid = cluster.0.state()["nodes"][index]["pid"].to_string();
     let args = ["-t", &pid, "-n", "sh", "-ec", command];
     run(Command::new("nsenter").args(args), TIMEOUT)

@@ -297,6 +297,12 @@ pub const CHECKS: &[Check] = &[
         evaluator: Evaluator::History(kube::storage_migration::check),
     },
     Check {
+        name: "K34",
+        predicate: "load balancer addresses: at the end of the run, every LoadBalancer Service has \
+                    its own address from the ranges, on a ready node that can serve it",
+        evaluator: Evaluator::History(kube::load_balancer::check),
+    },
+    Check {
         name: "autoscale",
         predicate: "replicas stay within the HPA's bounds and do not decrease within the \
                     stabilization window after a scale-up; no node is removed while it has active \
@@ -324,6 +330,11 @@ pub const CHECKS: &[Check] = &[
         predicate: "in a run that keeps creating Deployments, neither load, nor a sick follower, \
                     nor a fault that all servers share causes an election",
         evaluator: Evaluator::History(users::stable_leader::check),
+    },
+    Check {
+        name: users::one_owner::NAME,
+        predicate: "no two machines ever have the API's floating address at the same time",
+        evaluator: Evaluator::History(users::one_owner::check),
     },
     Check {
         name: growth::NAME,

@@ -116,6 +116,8 @@ fn record_time(record: &Record) -> Option<Nanos> {
         Record::Lane(l) => Some(l.at),
         Record::Rollout(r) => Some(r.at),
         Record::Status(s) => Some(s.returned_at),
+        Record::Owner(o) => Some(o.until),
+        Record::Attempt(a) => Some(a.returned_at),
         Record::Usage(u) => Some(u.at),
         Record::Header(_) | Record::Change(_) | Record::Fenced(_) | Record::Applied { .. } => None,
         Record::Final(_) | Record::Alarm { .. } | Record::Conclusion(_) => None,
@@ -280,6 +282,8 @@ impl HistoryBuilder {
             Record::Lane(lane) => history.lanes.push(lane),
             Record::Rollout(rollout) => history.rollouts.push(rollout),
             Record::Status(status) => history.statuses.push(status),
+            Record::Owner(owner) => history.owners.push(owner),
+            Record::Attempt(attempt) => history.attempts.push(attempt),
             Record::Usage(usage) => history.usage.push(usage),
             Record::Applied { at, revision } => history.applied.push((at, revision)),
             Record::Fenced(write) => history.fenced_writes.push(write),
@@ -301,6 +305,8 @@ impl HistoryBuilder {
         history.api_watches.sort_by_key(|a| a.at);
         history.rollouts.sort_by_key(|r| r.at);
         history.statuses.sort_by_key(|s| s.at);
+        history.owners.sort_by_key(|o| o.from);
+        history.attempts.sort_by_key(|a| a.at);
         history.usage.sort_by_key(|u| u.at);
         history.fenced_writes.sort_unstable();
         history
@@ -397,6 +403,8 @@ impl History {
             .chain(self.lanes.iter().cloned().map(Record::Lane))
             .chain(self.rollouts.iter().cloned().map(Record::Rollout))
             .chain(self.statuses.iter().cloned().map(Record::Status))
+            .chain(self.owners.iter().copied().map(Record::Owner))
+            .chain(self.attempts.iter().copied().map(Record::Attempt))
             .chain(self.usage.iter().cloned().map(Record::Usage))
             .chain(alarms)
             .chain(self.conclusion.clone().map(Record::Conclusion))

@@ -11,12 +11,14 @@ use std::sync::{Arc, OnceLock};
 
 use serde_json::Value;
 
+mod address;
 pub(crate) mod display;
 pub mod file;
 pub mod ops;
 pub mod record;
 mod usage;
 
+pub use address::{AttemptRecord, FLOATING_MEMBER, OwnerRecord};
 pub use file::{HistoryFileError, Recorder};
 pub use ops::{
     CONFLICT_PREFIX, Change, Compare, CompareOp, CompareTarget, KvOp, KvOpResult, LeaseOp,
@@ -73,6 +75,10 @@ pub struct History {
     pub rollouts: Vec<RolloutRecord>,
     /// The status reports of the servers.
     pub statuses: Vec<StatusSample>,
+    /// Which machine had the floating address when.
+    pub owners: Vec<OwnerRecord>,
+    /// The requests to the floating address.
+    pub attempts: Vec<AttemptRecord>,
     /// The resources that each machine used, in a soak run.
     pub usage: Vec<UsageSample>,
     /// Controller writes, in revision order.

@@ -4,6 +4,7 @@
 use kontiki_experiment::status::ProbeStatus;
 use serde::{Deserialize, Serialize};
 
+use super::address::{AttemptRecord, OwnerRecord};
 use super::ops::{Change, ObservedKv, OpRequest, OpResponse};
 use super::{Nanos, Op, UsageSample};
 use crate::catalogue::{self, Damage};
@@ -58,6 +59,10 @@ pub enum Record {
     Rollout(RolloutRecord),
     /// A server was asked what `kontiki status` prints.
     Status(StatusSample),
+    /// A machine no longer has the floating address.
+    Owner(OwnerRecord),
+    /// A request to the floating address has ended.
+    Attempt(AttemptRecord),
     /// The resources that a machine uses were measured.
     Usage(UsageSample),
     /// A controller made a fenced write.

@@ -67,6 +67,11 @@ pub const SCENARIOS: &[(&str, &str)] = &[
         "block the leader's API port and its peer port, each in both directions in turn",
     ),
     (
+        "floating-address",
+        "stop, crash, freeze, isolate and sicken the holder of the API's floating address, one \
+         fault after another (real processes only)",
+    ),
+    (
         "blackout",
         "cut the power of all members at once; acknowledged writes must survive",
     ),
@@ -206,6 +211,7 @@ pub fn plan(name: &str) -> Option<Plan> {
         "devices" => tenants::configure_devices(&mut plan),
         "dataplane" => tenants::configure_dataplane(&mut plan),
         soak::NAME => return Some(soak::plan(&plan.about)),
+        "floating-address" => return Some(matrix::holder_plan(name, &plan.about)),
         "full-load" => configure_full_load(&mut plan),
         "black-friday" => configure_black_friday(&mut plan),
         "years" => configure_years(&mut plan),

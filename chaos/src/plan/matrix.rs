@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use super::fault::{Bug, Dependency, Direction, Failure, Fault, Port, Setting};
+use super::entries::partition;
+use super::fault::{Bug, Dependency, Direction, Failure, Fault, Plane, Port, Setting, Shape};
 use super::{
     Budget, Coverage, DurationRange, Entry, Expect, HumanDuration, KvLoad, Mode, Plan, Target,
     Topology, When, Workload,
@@ -138,6 +139,7 @@ fn cell(target: Target, name: &str, fault: Fault) -> Entry {
         Target::Leader => "leader",
         Target::Follower => "follower",
         Target::Witness => "witness",
+        Target::Holder => "holder",
         Target::AnyNode => "node",
         _ => "all",
     };
@@ -163,6 +165,7 @@ pub fn plan(name: &str, cells: Vec<Entry>) -> Plan {
     let needs = |kind| cells.iter().any(|cell| cluster_kind(cell) == kind);
     let mut topology = Topology {
         witnesses: needs(ClusterKind::WithWitness).into(),
+        floating_address: cells.iter().any(|cell| cell.target == Target::Holder),
         ..Topology::default()
     };
     if needs(ClusterKind::Recovered) {
@@ -200,6 +203,24 @@ pub fn plan(name: &str, cells: Vec<Entry>) -> Plan {
             ..Expect::default()
         },
         application: Default::default(),
+    }
+}
+
+/// Returns the plan in which the holder of the floating address fails in every way in turn.
+pub(super) fn holder_plan(name: &str, about: &str) -> Plan {
+    let outages = [
+        Fault::Stop {},
+        Fault::PowerLoss {
+            unsynced: Default::default(),
+        },
+        partition(Shape::Isolate, Direction::Both, Plane::All),
+    ];
+    let outages = outages.map(|fault| (fault.name().to_owned(), fault));
+    let faults = outages.into_iter().chain(server_faults());
+    let cells = faults.map(|(name, fault)| cell(Target::Holder, &name, fault));
+    Plan {
+        about: about.into(),
+        ..plan(name, cells.collect())
     }
 }
 

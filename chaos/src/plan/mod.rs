@@ -101,6 +101,10 @@ pub struct Topology {
     /// have the highest numbers. Real processes only.
     #[serde(skip_serializing_if = "is_zero")]
     pub witnesses: u8,
+    /// Gives the API a floating address, and the check `one-owner`. With real processes, the clients
+    /// of `rollouts` and `status` and the user's command use it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub floating_address: bool,
     /// Number of nodes.
     #[schemars(range(min = 0, max = 50))]
     pub nodes: u8,
@@ -324,6 +328,8 @@ pub enum Target {
     Follower,
     /// A witness, chosen at random for each injection.
     Witness,
+    /// The server that has the floating address at the time of injection. Real processes only.
+    Holder,
     /// A server chosen at random for each injection.
     #[default]
     AnyServer,
@@ -438,6 +444,7 @@ impl Default for Topology {
         Self {
             servers: 3,
             witnesses: 0,
+            floating_address: false,
             nodes: 2,
             disk: Disk::Auto,
             runtime: None,

@@ -295,6 +295,14 @@ impl Plan {
                 )?;
                 TargetKind::Server
             }
+            Target::Holder => {
+                require(
+                    self.topology.floating_address,
+                    || path.to_owned(),
+                    || "requires topology.floating-address".into(),
+                )?;
+                TargetKind::Server
+            }
             Target::Witness => {
                 require(
                     self.topology.witnesses > 0,
@@ -393,6 +401,7 @@ impl Plan {
             Target::Leader
             | Target::Follower
             | Target::Witness
+            | Target::Holder
             | Target::AnyServer
             | Target::Server(_) => 1,
         }

@@ -7,6 +7,7 @@
 //! - `cluster`: starts and stops the servers and nodes.
 //! - `net`, `disk`, `dependencies`: the network, disks and outside dependencies that faults act on.
 //! - `users`: runs the clients of the checks `service` and `honest-status`.
+//! - `floating`: watches the API's floating address.
 //! - `tenants`: runs some of the simulator's workloads.
 //! - `nodes`: records what nodes with real containers run, route and mount.
 //! - `soak`: the load and the measurements of a soak run.
@@ -26,6 +27,7 @@ mod cluster;
 mod dependencies;
 mod disk;
 pub mod doctor;
+mod floating;
 mod inject;
 pub mod matrix;
 mod monitor;

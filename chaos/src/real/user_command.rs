@@ -49,7 +49,10 @@ impl UserEnv {
             }
         });
         let kubeconfig = cluster.scope.dir.join("kubeconfig");
-        let text = render_kubeconfig(address, &cluster.credentials.for_listener(Listener::API));
+        let text = render_kubeconfig(
+            cluster.floating_api().unwrap_or(address),
+            &cluster.credentials.for_listener(Listener::API),
+        );
         std::fs::write(&kubeconfig, text)
             .with_context(|| format!("cannot write {}", kubeconfig.display()))?;
         let mut variables = etcdctl_env(cluster);

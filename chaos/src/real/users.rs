@@ -10,11 +10,12 @@ use tokio::task::JoinSet;
 
 use super::cluster::LocalCluster;
 use super::cluster::operator::retry;
+use super::floating::FloatingObserver;
 use crate::check::users::honest_status::CLEAN_TIMEOUT;
-use crate::history::STEADY_NAMESPACE;
+use crate::history::{FLOATING_MEMBER, STEADY_NAMESPACE};
 use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
-use crate::load::rest::ClusterClient;
+use crate::load::rest::{ClusterClient, Request, ServerClient};
 use crate::load::rollouts::{RolloutClient, create_namespace};
 use crate::load::status::StatusClient;
 use crate::plan::Plan;
@@ -34,6 +35,7 @@ pub(crate) struct Users {
     run: Arc<RunContext>,
     rollouts: Option<Arc<RolloutClient>>,
     statuses: Vec<Arc<StatusClient>>,
+    floating: Option<Arc<FloatingObserver>>,
     recovery_timeout: Duration,
     stopped: watch::Sender<bool>,
     tasks: tokio::sync::Mutex<JoinSet<Result<()>>>,
@@ -49,8 +51,17 @@ impl Users {
         cluster: &LocalCluster,
         run: &Arc<RunContext>,
     ) -> Result<Self> {
-        let api = ClusterClient::new(cluster.rest_clients()?);
+        let mut api = ClusterClient::new(cluster.rest_clients()?);
         cluster.dependencies.register(&api).await?;
+        let mut servers = Vec::from_iter(cluster.rest_clients()?.into_iter().enumerate());
+        let mut floating = None;
+        if let Some(port) = cluster.floating_port() {
+            api = ClusterClient::new(vec![ServerClient::new(&port)?]);
+            let answered = api.retry(&Request::get("/readyz"), STARTUP_TIMEOUT).await;
+            answered.context("no server has taken the floating address")?;
+            servers.push((FLOATING_MEMBER, ServerClient::new(&port)?));
+            floating = Some(Arc::new(FloatingObserver::new(cluster, port, run.clone())?));
+        }
         let mut rollouts = None;
         if plan.workload.rollouts {
             create_namespace(&api, STEADY_NAMESPACE).await?;
@@ -70,8 +81,7 @@ impl Users {
             rollouts = Some(Arc::new(client));
         }
         let mut statuses = Vec::new();
-        let servers = cluster.rest_clients()?.into_iter().enumerate();
-        for (member, server) in servers.filter(|_| plan.workload.status) {
+        for (member, server) in servers.into_iter().filter(|_| plan.workload.status) {
             statuses.push(Arc::new(StatusClient::new(run.clone(), member, server)));
         }
         debug_assert!(
@@ -82,6 +92,7 @@ impl Users {
             run: run.clone(),
             rollouts,
             statuses,
+            floating,
             recovery_timeout: if plan.workload.soak {
                 SOAK_RECOVERY_TIMEOUT
             } else {
@@ -98,6 +109,9 @@ impl Users {
         if let Some(client) = &self.rollouts {
             tasks.spawn(Arc::clone(client).run_until(self.stopped.subscribe()));
         }
+        if let Some(observer) = &self.floating {
+            tasks.spawn(Arc::clone(observer).run(self.stopped.subscribe()));
+        }
         for client in &self.statuses {
             let client = Arc::clone(client);
             let mut stopped = self.stopped.subscribe();
@@ -108,6 +122,11 @@ impl Users {
                 }
             });
         }
+    }
+
+    /// Returns the server that has the floating address.
+    pub(crate) fn holder(&self) -> Option<usize> {
+        self.floating.as_ref()?.holder()
     }
 
     /// Waits until every status is clean and new Deployments start. Returns `false` on timeout.

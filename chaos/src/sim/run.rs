@@ -211,6 +211,8 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
         .fenced_writes()
         .into_iter()
         .for_each(|write| recorder.record(Record::Fenced(write)));
+    let owners = cluster.oracle.owners().into_iter();
+    owners.for_each(|owner| recorder.record(Record::Owner(owner)));
     cluster
         .oracle
         .first_applied()

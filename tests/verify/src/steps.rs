@@ -208,6 +208,7 @@ const SLOW_CHECKS: &[Step] = &[
     step("real-tenants", &[ROOT, OPTIMIZED, "kontiki chaos real --plan tenants"]),
     step("real-devices", &[ROOT, OPTIMIZED, "kontiki chaos real --plan devices"]),
     step("real-dataplane", &[ROOT, OPTIMIZED, "kontiki chaos real --plan dataplane"]),
+    step("real-floating-address", &[ROOT, OPTIMIZED, "kontiki chaos real --plan floating-address"]),
     step("real-full-load", &[ROOT, OPTIMIZED, "kontiki chaos real --plan full-load"]),
     step("debian-host", &[
         ROOT,

@@ -18,6 +18,7 @@ pub mod fencing;
 pub mod generation;
 pub mod idempotency;
 pub mod informer;
+pub mod load_balancer;
 pub mod lost_update;
 pub mod mounts;
 pub mod node_lifecycle;

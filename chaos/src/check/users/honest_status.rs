@@ -210,6 +210,9 @@ fn must_be_named(fault: &FaultRecord) -> bool {
 }
 
 fn server_name(history: &History, member: usize) -> &str {
+    if member == crate::history::FLOATING_MEMBER {
+        return "the floating address";
+    }
     history
         .header
         .members

@@ -4,10 +4,12 @@
 //! - [`service`]: new Deployments start, and running pods are left alone.
 //! - [`honest_status`]: `kontiki status` and the alerts say what is wrong, and nothing else.
 //! - [`stable_leader`]: no election is needless.
+//! - [`one_owner`]: the floating address is never on two machines.
 //! - [`causes`]: which causes status may give for each fault.
 
 pub mod causes;
 pub mod honest_status;
+pub mod one_owner;
 pub mod service;
 pub mod stable_leader;
 

@@ -16,7 +16,7 @@ pub(crate) mod real_node;
 pub(crate) mod recovery;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -290,6 +290,11 @@ impl LocalCluster {
             "topology.witnesses requires installed servers, which excludes --by-flags and real \
              containers"
         );
+        ensure!(
+            installed && net.is_some() || !plan.topology.floating_address,
+            "topology.floating-address requires root and installed servers, which excludes \
+             --by-flags and real containers"
+        );
         if let Some(reason) = &missing.netns {
             ensure!(
                 Dependencies::needed_by(plan).is_empty(),
@@ -385,7 +390,13 @@ impl LocalCluster {
         let index = self.servers.len();
         let name = host.name.clone();
         let ServerAddresses { client, peer, api } = self.addresses[index];
-        let mut flags = server_flags(&name, &disk.path().join("data"), self.addresses[index]);
+        let mut listen = self.addresses[index];
+        let floating = self.floating_api().filter(|_| !self.is_witness(index));
+        if floating.is_some() {
+            listen.api.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        }
+        let mut flags = server_flags(&name, &disk.path().join("data"), listen);
+        flags.extend(floating.map(|api| flag("floating-address", api.ip())));
         flags.extend(
             (plan.has_real_containers() || plan.workload.tenants)
                 .then(|| "--enable-experiments".to_owned()),
@@ -576,6 +587,19 @@ impl LocalCluster {
         self.api_ports()
             .map(|port| ServerClient::new(&port))
             .collect()
+    }
+
+    /// Returns the floating address with the API's port, if the plan has one.
+    pub(crate) fn floating_api(&self) -> Option<SocketAddr> {
+        let api = ServerAddresses::well_known(net::FLOATING_IP.into()).api;
+        self.topology.floating_address.then_some(api)
+    }
+
+    pub(crate) fn floating_port(&self) -> Option<ServerPort> {
+        Some(ServerPort {
+            address: self.floating_api()?.to_string(),
+            credentials: Some(self.credentials.for_listener(Listener::API)),
+        })
     }
 
     fn api_ports(&self) -> impl Iterator<Item = ServerPort> {

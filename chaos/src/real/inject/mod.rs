@@ -291,6 +291,7 @@ impl Injector {
                 rng.choose(&others, 1)
             }
             Target::Witness => rng.choose(&all_servers[self.plan.topology.api_servers()..], 1),
+            Target::Holder => Vec::from_iter(self.users.holder()),
             Target::AnyServer => rng.choose(&all_servers, 1),
             Target::Servers(n) => rng.choose(&all_servers, usize::from(n)),
             Target::Server(n) => vec![usize::from(n) - 1],
@@ -333,7 +334,7 @@ impl Injector {
             }
             if self.run.now() > deadline || self.is_stopped() {
                 let reason = if has_no_target {
-                    "no target: no leader is known"
+                    "no target: no leader or holder is known"
                 } else {
                     "the fault budget is exhausted: other servers are still impaired"
                 };

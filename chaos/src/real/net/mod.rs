@@ -27,6 +27,9 @@ pub(crate) const CLIENTS_NETNS: &str = "ctl";
 
 pub(crate) const CLIENTS_IP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 250);
 
+/// The API's floating address, in plans that have one.
+pub(crate) const FLOATING_IP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 5);
+
 /// The short name of the namespace in which a copy of a server or a node runs.
 pub(crate) const COPY_NETNS: &str = "c1";
 
@@ -37,17 +40,24 @@ pub(crate) const COPY_CONNECTIONS_COUNTER: &str = "copy_connections";
 const PROBE_PORT: u16 = 9;
 
 /// The initial nftables table. Rules with changing parameters, including their counters and
-/// verdicts, go into the chains `loss` and `rate`.
+/// verdicts, go into the chains `loss` and `rate`. The packets of [`FLOATING_IP`] do not name their
+/// machine, so the chain `floating` tells it by its port on the bridge.
 const NFT_TABLE: &str = "table bridge chaos {
   set cut { type ipv4_addr . ipv4_addr; flags timeout; counter; }
   set closed_in { type ipv4_addr . inet_service; flags timeout; counter; }
   set closed_out { type ipv4_addr . inet_service; flags timeout; counter; }
+  set cut_ports { type ifname . ifname; flags timeout; }
+  set closed_ports { type ifname . inet_service; flags timeout; }
   set lossy { type ipv4_addr; flags timeout; }
   set thin { type ipv4_addr; flags timeout; }
   counter lost { }
   counter thinned { }
   chain loss { }
   chain rate { }
+  chain floating {
+    iifname . oifname @cut_ports drop
+    oifname . tcp dport @closed_ports drop
+  }
   chain forward {
     type filter hook forward priority 0; policy accept;
     ip saddr . ip daddr @cut drop
@@ -87,6 +97,48 @@ impl PortRule {
     fn element(&self) -> String {
         format!("{} . {}", address(&self.netns), self.port)
     }
+
+    fn elements(&self) -> impl Iterator<Item = Element> {
+        let by_port = format!("\"{}\" . {}", self.netns, self.port);
+        let by_port = self
+            .is_incoming
+            .then_some(("bridge chaos closed_ports", by_port));
+        [(self.set(), self.element())].into_iter().chain(by_port)
+    }
+}
+
+/// A set with its table, and a key.
+type Element = (&'static str, String);
+
+/// Returns the elements that cut a directed link.
+fn cut_elements((from, to): &(String, String)) -> [Element; 2] {
+    [
+        (
+            "bridge chaos cut",
+            format!("{} . {}", address(from), address(to)),
+        ),
+        ("bridge chaos cut_ports", format!("\"{from}\" . \"{to}\"")),
+    ]
+}
+
+/// Adding the element first makes the deletion succeed if it has expired.
+fn delete_element((set, key): &Element) -> String {
+    format!("add element {set} {{ {key} }}\ndelete element {set} {{ {key} }}\n")
+}
+
+/// An existing element would keep its old timeout, so each is deleted first.
+fn add_elements(elements: impl Iterator<Item = Element>, duration: Duration) -> String {
+    let timeout_ms = duration.as_millis().max(1);
+    let mut script = String::new();
+    for element in elements {
+        script += &delete_element(&element);
+        let (set, key) = element;
+        let _ = writeln!(
+            script,
+            "add element {set} {{ {key} timeout {timeout_ms}ms }}"
+        );
+    }
+    script
 }
 
 /// Returns the IP address of a namespace: a server (`s1`, …), a node (`n1`, …), a copy (`c1`), a
@@ -133,6 +185,10 @@ impl Net {
             netns::connect(&scope.netns(name), &[address(name).into()], &switch, name)?;
         }
         net.nft_apply(NFT_TABLE)?;
+        for field in ["saddr", "daddr"] {
+            let rule = format!("ip {field} {FLOATING_IP} jump floating");
+            net.nft_apply(&format!("add rule bridge chaos forward {rule}\n"))?;
+        }
         net.nft_apply(&format!(
             "add counter bridge chaos {COPY_CONNECTIONS_COUNTER}\n\
              add rule bridge chaos forward ip daddr {} tcp flags & (syn | ack) == syn | ack \
@@ -176,22 +232,8 @@ impl Net {
         links: &[(String, String)],
         duration: Duration,
     ) -> Result<(), ToolError> {
-        let mut script = String::new();
-        for (from, to) in links {
-            let pair = format!("{} . {}", address(from), address(to));
-            // An existing element keeps its old timeout, so delete it and add it again.
-            let _ = writeln!(
-                script,
-                "add element bridge chaos cut {{ {pair} }}\ndelete element bridge chaos cut {{ \
-                 {pair} }}"
-            );
-            let _ = writeln!(
-                script,
-                "add element bridge chaos cut {{ {pair} timeout {}ms }}",
-                duration.as_millis().max(1)
-            );
-        }
-        self.nft_apply(&script).map(drop)
+        let elements = links.iter().flat_map(cut_elements);
+        self.nft_apply(&add_elements(elements, duration)).map(drop)
     }
 
     /// Restores these directed links immediately.
@@ -199,16 +241,9 @@ impl Net {
     /// # Errors
     /// Fails if `nft` fails.
     pub(crate) fn heal(&self, links: &[(String, String)]) -> Result<(), ToolError> {
-        let mut script = String::new();
-        for (from, to) in links {
-            let pair = format!("{} . {}", address(from), address(to));
-            let _ = writeln!(
-                script,
-                "add element bridge chaos cut {{ {pair} }}\ndelete element bridge chaos cut {{ \
-                 {pair} }}"
-            );
-        }
-        self.nft_apply(&script).map(drop)
+        let elements = links.iter().flat_map(cut_elements);
+        self.nft_apply(&String::from_iter(elements.map(|e| delete_element(&e))))
+            .map(drop)
     }
 
     /// Returns how many packets each cut link has dropped. The count is 0 for a link that is no
@@ -232,13 +267,8 @@ impl Net {
     /// # Errors
     /// Fails if `nft` fails.
     pub(crate) fn block_port(&self, rule: &PortRule, duration: Duration) -> Result<(), ToolError> {
-        let script = format!(
-            "add element {} {{ {} timeout {}ms }}\n",
-            rule.set(),
-            rule.element(),
-            duration.as_millis().max(1)
-        );
-        self.nft_apply(&script).map(drop)
+        self.nft_apply(&add_elements(rule.elements(), duration))
+            .map(drop)
     }
 
     /// Removes a rule, and returns how many packets it has dropped.
@@ -247,9 +277,9 @@ impl Net {
     /// Fails if `nft` fails.
     pub(crate) fn unblock_port(&self, rule: &PortRule) -> Result<u64, ToolError> {
         let listing = self.nft_list(&format!("set {}", rule.set()))?;
-        // Adding the element first makes the deletion succeed if it has expired.
-        let element = format!("element {} {{ {} }}", rule.set(), rule.element());
-        self.nft_apply(&format!("add {element}\ndelete {element}\n"))?;
+        self.nft_apply(&String::from_iter(
+            rule.elements().map(|e| delete_element(&e)),
+        ))?;
         Ok(packets_after(&listing, &rule.element()))
     }
 

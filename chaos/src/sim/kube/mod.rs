@@ -5,7 +5,7 @@
 //! delete Deployments, and list and watch like informers.
 //!
 //! - [`server`]: the control plane in a member's process.
-//! - [`platform`]: the connections of its fitness monitor.
+//! - [`platform`], [`interface`]: the connections of its fitness monitor, and its floating address.
 //! - [`api_client`]: the transport from API clients to API servers over the simulated network.
 //! - [`node`]: machines with an agent and hollow pods, and the record of what actually ran on them.
 //! - [`load`], [`load_state`]: the API clients, and the state that they share.
@@ -23,6 +23,7 @@
 pub mod api_client;
 pub mod cloud;
 pub mod dataplane;
+pub mod interface;
 pub mod lag;
 pub mod load;
 pub mod load_spike;

@@ -230,3 +230,19 @@ fn scheduler_allocates_a_second_device_before_its_informer_shows_the_first() {
         "{allocation_times:?}"
     );
 }
+
+#[test]
+fn addresses_leave_frozen_servers_and_nodes_and_never_have_two_owners() {
+    let pause = |member| Fault::Pause(MemberSelector::Member(member));
+    let faults = [
+        (9, pause(0), 4),
+        (9, Fault::NodePartition(0), 14),
+        (15, pause(1), 4),
+        (21, pause(2), 4),
+    ];
+    let mut schedule = cluster_schedule(vec![Workload::Addresses], &faults);
+    schedule.knobs.nodes = 2;
+    let history = run_passing(&schedule);
+    assert_exercised(&crate::check::users::one_owner::check(&history), "moves", 1);
+    assert_exercised(&kube::load_balancer::check(&history), "moves", 1);
+}

@@ -23,8 +23,10 @@ use kontiki_store::simulated::Member;
 use tokio::sync::watch;
 
 use super::cloud::{MAX_INSTANCES, SimCloud};
+use super::interface::SimInterface;
 use super::platform::SimPlatform;
 use super::recording_kv::RecordingKv;
+use super::workloads::LOAD_BALANCER_RANGE;
 use super::{api_client, node};
 use crate::sim::oracle::Oracle;
 use crate::sim::runtime::rt::SimProcess;
@@ -93,7 +95,7 @@ impl ControlPlane {
             &client,
             env.clone(),
             Arc::new(Metrics::default()),
-            Settings::default(),
+            settings(knobs)?,
         )?;
         caches
             .snapshot()
@@ -175,6 +177,17 @@ impl ControlPlane {
     }
 }
 
+fn settings(knobs: Knobs) -> Result<Settings> {
+    let mut settings = Settings::default();
+    if knobs.workloads.contains(Workload::Addresses) {
+        settings
+            .load_balancer
+            .ranges
+            .push(LOAD_BALANCER_RANGE.parse()?);
+    }
+    Ok(settings)
+}
+
 /// Authorizes opening a node session or relaying heartbeats. Only the node itself and servers may
 /// do so.
 fn authorize(
@@ -225,7 +238,14 @@ fn start_monitor(
         oracle: Arc::clone(oracle),
     };
     let credentials = api_client::config(process, net, knobs.members, 0, None);
-    SimulatedMonitor::start(member.service(), Arc::new(platform), credentials)
+    let interface = knobs.workloads.contains(Workload::Addresses).then(|| {
+        let interface = SimInterface {
+            node: process.node(),
+            oracle: Arc::clone(oracle),
+        };
+        Box::new(interface) as Box<_>
+    });
+    SimulatedMonitor::start(member.service(), Arc::new(platform), credentials, interface)
 }
 
 /// Returns a channel that holds the current result of `derive`, and the default value once the store

@@ -13,12 +13,13 @@ use kontiki_client::api::{ATTEMPT_TIMEOUT, DeleteOptions, Scope, key_of, to_wire
 use kontiki_client::rest::{Method, Request};
 use kontiki_client::{ApiError, Client};
 use kontiki_control::Kind;
+use kontiki_control::load_balancer::SUBNETS_ANNOTATION;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::api as pb;
 use serde_json::{Value, json};
 
 use super::signer;
-use super::workloads::{FLAKY_CONFIG_MAP, TOLERATED_TAINT, TRANSACTION_SIZE};
+use super::workloads::{FLAKY_CONFIG_MAP, LOAD_BALANCERS, TOLERATED_TAINT, TRANSACTION_SIZE};
 use crate::check::kube::idempotency::KEY_LABEL;
 use crate::sim::runtime::rng::RngStream;
 use crate::sim::schedule::workload::Workload;
@@ -51,6 +52,12 @@ impl Tenant {
             while !stop.load(Ordering::Relaxed) && self.create(object).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
+        }
+        while self.workload == Workload::Addresses
+            && !stop.load(Ordering::Relaxed)
+            && self.publish_subnets().await.is_err()
+        {
+            tokio::time::sleep(Duration::from_millis(200)).await;
         }
         if self.workload == Workload::Backlog {
             // Wait for the nodes to become ready and for the namespace to get its ServiceAccount.
@@ -95,6 +102,9 @@ impl Tenant {
                     .await
             }
             (Workload::Front, _) => self.drain().await,
+            (Workload::Addresses, 0) => {
+                self.recreate(&self.workload.load_balancer(turn % LOAD_BALANCERS)).await
+            }
             (Workload::Batch, 0) => self.recreate(primary).await,
             (Workload::Batch, _) => Ok(()),
             (Workload::Transactions, _) => {
@@ -142,6 +152,19 @@ impl Tenant {
             }
             _ => self.delete_random_pod().await,
         }
+    }
+
+    /// Lets the nodes hold addresses. Their agents do not say so, because they have no link.
+    async fn publish_subnets(&self) -> Result<(), ApiError> {
+        let (_, nodes) = self.clients[0].list(Kind::Node, &Scope::default()).await?;
+        let patch = json!({ "metadata": { "annotations": { SUBNETS_ANNOTATION: "10.0.0.0/24" } } });
+        for node in nodes {
+            let key = key_of(&node.parse()?);
+            self.clients[0]
+                .patch(Kind::Node, &key, "", PatchType::Merge, &patch)
+                .await?;
+        }
+        Ok(())
     }
 
     async fn create(&self, object: &Value) -> Result<(), ApiError> {

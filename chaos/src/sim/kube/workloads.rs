@@ -13,6 +13,10 @@ use crate::sim::schedule::workload::Workload;
 /// The number of ConfigMaps in [`Workload::Transactions`].
 pub const TRANSACTION_SIZE: u64 = 5;
 
+/// The number of Services in [`Workload::Addresses`], and the range that has just enough addresses.
+pub const LOAD_BALANCERS: u64 = 4;
+pub const LOAD_BALANCER_RANGE: &str = "10.0.0.200/30";
+
 /// The number of unschedulable pods in [`Workload::Backlog`].
 const BACKLOG_SIZE: usize = 30;
 
@@ -44,6 +48,11 @@ impl Workload {
                     pdb,
                     self.object("apps/v1", "Deployment", spec),
                 ]);
+            }
+            Self::Addresses => {
+                spec["replicas"] = json!(1);
+                initial.extend((0..LOAD_BALANCERS).map(|index| self.load_balancer(index)));
+                initial.push(self.object("apps/v1", "Deployment", spec));
             }
             Self::Fenced => {
                 (spec["replicas"], spec["podManagementPolicy"]) = (json!(3), json!("Parallel"));
@@ -303,6 +312,17 @@ impl Workload {
         if headless {
             (service["metadata"]["name"], service["spec"]["clusterIP"]) =
                 (json!("each"), json!("None"));
+        }
+        service
+    }
+
+    /// Returns one of the Services of [`Self::Addresses`]. Every second one has a local policy.
+    pub fn load_balancer(self, index: u64) -> Value {
+        let mut service = self.service(false);
+        service["metadata"]["name"] = json!(format!("balancer-{index}"));
+        service["spec"]["type"] = json!("LoadBalancer");
+        if index.is_multiple_of(2) {
+            service["spec"]["externalTrafficPolicy"] = json!("Local");
         }
         service
     }

@@ -8,6 +8,7 @@ pub mod timeline;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_base::ids::{LogIndex, LogPos, MemberId, Revision, Term};
 use kontiki_base::kv::{Event as KvEvent, EventKind};
@@ -20,7 +21,7 @@ use tokio::sync::mpsc;
 
 use super::runtime::trace::{NodeId, Trace, TraceEvent};
 use crate::check::Violation;
-use crate::history::{Change, FencedWrite, MemberSample, Nanos};
+use crate::history::{Change, FencedWrite, MemberSample, Nanos, OwnerRecord};
 
 /// The number of violations to keep. The first ones are the informative ones.
 const MAX_VIOLATIONS: usize = 20;
@@ -60,6 +61,7 @@ struct State {
     revisions: BTreeMap<Revision, (u64, NodeId)>,
     changes: Vec<Change>,
     fenced_writes: Vec<FencedWrite>,
+    owners: Vec<OwnerRecord>,
     first_applied: Vec<(Nanos, i64)>,
     revision_times: Vec<(Nanos, i64)>,
     violations: Vec<Violation>,
@@ -194,6 +196,31 @@ impl Oracle {
     /// Returns when each revision was first applied, whatever it changed.
     pub fn revision_times(&self) -> Vec<(Nanos, i64)> {
         self.lock().revision_times.clone()
+    }
+
+    /// Records that a machine's kernel keeps the floating address for `lifetime` from now.
+    pub fn on_address_kept(&self, node: NodeId, lifetime: Duration) {
+        let now = self.trace.now();
+        let until = now + lifetime.as_nanos() as Nanos;
+        let member = usize::from(node);
+        let owners = &mut self.lock().owners;
+        match owners
+            .iter_mut()
+            .rfind(|o| o.member == member && o.until >= now)
+        {
+            Some(current) => current.until = until,
+            None if lifetime.is_zero() => {}
+            None => owners.push(OwnerRecord {
+                member,
+                from: now,
+                until,
+            }),
+        }
+    }
+
+    /// Returns which machine had the floating address when.
+    pub fn owners(&self) -> Vec<OwnerRecord> {
+        self.lock().owners.clone()
     }
 
     /// Returns all recorded writes of controllers.

@@ -75,6 +75,10 @@ impl EntryConverter<'_> {
             Target::AnyNode | Target::Node(_) => {
                 return Err(self.field_error("where", "this fault must target servers"));
             }
+            Target::Holder => {
+                let reason = "the simulation cannot target the holder; use `kontiki chaos real`";
+                return Err(self.field_error("where", reason));
+            }
             Target::Witness => return Err(self.field_error("where", NO_WITNESSES)),
         })
     }
@@ -381,6 +385,11 @@ fn plan_workloads(plan: &Plan) -> Workloads {
         .filter(|_| plan.workload.failover);
     failover
         .chain(plan.workload.mounts.then_some(Workload::Mounts))
+        .chain(
+            plan.topology
+                .floating_address
+                .then_some(Workload::Addresses),
+        )
         .collect::<Vec<_>>()
         .into()
 }

@@ -41,6 +41,8 @@ pub enum Workload {
     Mounts,
     /// A StatefulSet, and chaos experiments that delete its pods and drain its nodes.
     Experiments,
+    /// LoadBalancer Services that get addresses from a range, and a floating address for the API.
+    Addresses,
 }
 
 /// A set of workloads.
@@ -73,7 +75,7 @@ impl From<Workloads> for Vec<Workload> {
 }
 
 impl Workload {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Front,
         Self::Fenced,
         Self::Disks,
@@ -88,13 +90,14 @@ impl Workload {
         Self::Backlog,
         Self::Mounts,
         Self::Experiments,
+        Self::Addresses,
     ];
 
     /// Returns the workloads among which a seed selects with equal chances.
     pub fn seed_selectable() -> impl Iterator<Item = Self> {
-        Self::ALL
-            .into_iter()
-            .filter(|workload| !matches!(workload, Self::Mounts | Self::Experiments))
+        Self::ALL.into_iter().filter(|workload| {
+            !matches!(workload, Self::Mounts | Self::Experiments | Self::Addresses)
+        })
     }
 
     /// Returns the name of the workload, which is also that of its namespace and objects.
