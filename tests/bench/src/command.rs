@@ -7,7 +7,7 @@ use kontiki_base::build_info::BuildInfo;
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_proto::env::terminated;
 
-use super::{decide, schedule};
+use super::{decide, failover, schedule};
 use crate::etcd::compare::{EtcdArgs, run_etcd};
 use crate::etcd::{history, large, scenario};
 use crate::kubernetes;
@@ -79,6 +79,13 @@ enum BenchCommand {
     Schedule(schedule::ScheduleArgs),
     /// Time an RBAC decision with 10,000 bindings, and a node autoscaler decision for 10,000 pods
     Decide(OutputArgs),
+    /// Measure how soon the API answers at its floating address after the holder fails, alone or
+    /// against keepalived
+    ///
+    /// Installs three servers in network namespaces, and fails the machine that has the address.
+    /// Once another machine has it, a fourth one runs kubectl and curl five times a second until
+    /// they succeed. Requires root, kubectl and curl.
+    Failover(failover::FailoverArgs),
     /// Measure how long an endpoint change takes to reach the nftables rules of all nodes, with
     /// many Services
     ///
@@ -113,6 +120,7 @@ async fn run_until_interrupted(args: BenchArgs) -> Result<()> {
                 BenchCommand::Kube(args) => Box::pin(kubernetes::run(&args)).await,
                 BenchCommand::Cluster(args) => Box::pin(kubernetes::cluster::run(&args)).await,
                 BenchCommand::Services(args) => kubernetes::services::run(&args).await,
+                BenchCommand::Failover(args) => Box::pin(failover::run(&args)).await,
                 BenchCommand::Decide(output) => decide::run(output, profile),
                 BenchCommand::History(args) => history::run(&args).await,
                 BenchCommand::Large(args) => large::run(&args).await,

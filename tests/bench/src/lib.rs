@@ -3,6 +3,7 @@
 //! - `command`: the list of benchmarks.
 //! - `etcd`: benchmarks of the store, alone or against etcd.
 //! - `kubernetes`: benchmarks of any Kubernetes API server.
+//! - `failover`: the API's floating address, alone or against keepalived.
 //! - `schedule`: scheduling decisions in a large cluster.
 //! - `decide`: decisions of the RBAC authorizer and the node autoscaler.
 //! - `demo`: the autoscaling demonstration.
@@ -16,6 +17,7 @@ pub mod command;
 mod decide;
 pub mod demo;
 mod etcd;
+mod failover;
 mod kubernetes;
 mod process;
 mod progress;
