@@ -69,6 +69,7 @@ pub use certificates::signer::{SigningSettings, certificate_with_groups};
 pub use controllers::bootstrap::ServiceNetwork;
 pub use egress::remote::{RemoteSettings, RemoteSettingsLoader};
 pub use egress::tls::ClientIdentity;
+pub use egress::tunnels::TunnelRelay;
 pub use error::StartError;
 pub use faults::seeded::{SEEDED_KINDS, SeededFaultSettings, SeededFaults, SeededKind};
 pub use filters::flow_control::controller::FlowControlSettings;

@@ -29,6 +29,8 @@ pub mod socket;
 pub mod supervisor;
 pub mod trace;
 pub mod trust;
+#[doc(hidden)]
+pub mod tunnel;
 pub mod wire;
 
 /// Generated: `kontiki.api.v1`, the native gRPC API.

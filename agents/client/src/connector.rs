@@ -190,27 +190,30 @@ fn server_verifier(ca_pem: &[u8], dial: &DialOptions) -> Result<Arc<dyn ServerCe
     Ok(dial.verifier(Trusted::from_pem(ca_pem, provider)?.servers()?))
 }
 
-/// Builds an HTTPS client with this CA bundle and client certificate.
-pub fn https_client(
-    tls: &ClientTls,
-    dial: &DialOptions,
-    read_timeout: Option<Duration>,
-) -> Result<reqwest::Client> {
+pub(crate) fn tls_config(tls: &ClientTls, dial: &DialOptions) -> Result<rustls::ClientConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?;
     let config = config
         .dangerous()
         .with_custom_certificate_verifier(server_verifier(&tls.ca_pem, dial)?);
-    let config = match &tls.identity {
+    Ok(match &tls.identity {
         Some((cert, key)) => config.with_client_auth_cert(
             CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>()?,
             PrivateKeyDer::from_pem_slice(key)?,
         )?,
         None => config.with_no_client_auth(),
-    };
+    })
+}
+
+/// Builds an HTTPS client with this CA bundle and client certificate.
+pub fn https_client(
+    tls: &ClientTls,
+    dial: &DialOptions,
+    read_timeout: Option<Duration>,
+) -> Result<reqwest::Client> {
     let mut client = reqwest::Client::builder()
-        .use_preconfigured_tls(config)
+        .use_preconfigured_tls(tls_config(tls, dial)?)
         .no_proxy()
         .user_agent("kontiki");
     if let Some(proxy) = &dial.proxy {

@@ -7,6 +7,7 @@
 //! - [`kubeconfig`]: reads and edits kubeconfig files.
 //! - [`connector`]: connects to a kubeconfig's servers, and renews its credentials.
 //! - [`transport`]: connections to the servers, over TLS or a simulated network.
+//! - [`tunnel`]: opens the tunnels through which servers reach nodes behind NAT.
 //! - [`headers`]: impersonation and the trace context.
 //! - `server_probe`: tells a slow request from a server that has stopped responding.
 //! - [`events`]: the Kubernetes event recorder, which aggregates events and writes them in the
@@ -32,6 +33,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 pub mod transport;
+pub mod tunnel;
 
 pub use api::Client;
 pub use error::{ApiError, ConfigError};

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::upgrade::Upgraded;
+use kontiki_base::BoxFuture;
 use kontiki_proto::client::{ClientTls, secured};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -17,6 +19,9 @@ use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
 use crate::error::ConfigError;
+
+/// The time for opening a stream through a node's tunnel, and for the TLS handshake in it.
+const TUNNEL_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The API endpoints and the credentials for them.
 #[derive(Clone, Default)]
@@ -74,6 +79,24 @@ impl ApiConfig {
         }
     }
 
+    /// Returns a channel to the agent of a node behind NAT, through its tunnel. The agent's
+    /// certificate must be valid for `url`.
+    pub fn channel_through_tunnel(&self, node: &str, url: &str) -> Result<Channel, ConfigError> {
+        let transport = self.transport.clone();
+        let node = node.to_owned();
+        let dial = move |_: http::Uri| {
+            let dialing = transport.as_ref().and_then(|t| t.dial_tunnel(&node));
+            let unsupported = || std::io::Error::other("this process has no tunnels to nodes");
+            async move { dialing.ok_or_else(unsupported)?.await }
+        };
+        // The tunnel has its own pings.
+        let endpoint = build_endpoint(&self.for_node_endpoints(Vec::new()), url)?
+            .connect_timeout(TUNNEL_CONNECT_TIMEOUT);
+        Ok(boxed(
+            endpoint.connect_with_connector_lazy(tower::service_fn(dial)),
+        ))
+    }
+
     /// Returns the most recent value of a reloadable config, or `None` for a static one.
     pub fn latest(&self) -> Option<Arc<Self>> {
         self.transport.as_ref()?.latest()
@@ -126,6 +149,11 @@ pub trait ApiTransport: Send + Sync + 'static {
 
     /// Returns the CA of the nodes, if it differs from that of the servers.
     fn node_ca(&self) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Opens a stream to the kubelet API of a node behind NAT. Only a server can.
+    fn dial_tunnel(&self, _node: &str) -> Option<BoxFuture<'static, std::io::Result<Upgraded>>> {
         None
     }
 }
@@ -233,34 +261,39 @@ pub fn build_channels(config: &ApiConfig) -> Result<Vec<(String, Channel)>, Conf
 }
 
 fn build_channel(config: &ApiConfig, url: &str) -> Result<Channel, ConfigError> {
-    let bad_endpoint = |reason: String| ConfigError::BadEndpoint {
-        url: url.to_owned(),
-        reason,
-    };
     if let Some(transport) = &config.transport {
         return transport
             .channel(url)
-            .ok_or_else(|| bad_endpoint("there is no such server".into()));
+            .ok_or_else(|| bad_endpoint(url, "there is no such server"));
     }
-    let endpoint =
-        Endpoint::from_shared(url.to_owned()).map_err(|e| bad_endpoint(e.to_string()))?;
-    let endpoint = endpoint
+    let endpoint = build_endpoint(config, url)?
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(3))
         .keep_alive_while_idle(true);
-    let endpoint = if url.starts_with("https://") {
+    let tcp = kontiki_proto::socket::connector(Duration::from_secs(2));
+    Ok(boxed(endpoint.connect_with_connector_lazy(tcp)))
+}
+
+fn build_endpoint(config: &ApiConfig, url: &str) -> Result<Endpoint, ConfigError> {
+    let endpoint = Endpoint::from_shared(url.to_owned()).map_err(|e| bad_endpoint(url, e))?;
+    if url.starts_with("https://") {
         let tls = ClientTls {
             ca_pem: config.ca_pem.clone(),
             identity: Some((config.cert_pem.clone(), config.key_pem.clone())),
         };
-        secured(endpoint, &tls).map_err(ConfigError::BadCredentials)?
+        secured(endpoint, &tls).map_err(ConfigError::BadCredentials)
     } else if url.starts_with("http://") {
-        endpoint
+        Ok(endpoint)
     } else {
-        return Err(bad_endpoint("must start with https://".into()));
-    };
-    let tcp = kontiki_proto::socket::connector(Duration::from_secs(2));
-    Ok(boxed(endpoint.connect_with_connector_lazy(tcp)))
+        Err(bad_endpoint(url, "must start with https://"))
+    }
+}
+
+fn bad_endpoint(url: &str, reason: impl ToString) -> ConfigError {
+    ConfigError::BadEndpoint {
+        url: url.to_owned(),
+        reason: reason.to_string(),
+    }
 }
 
 pub type SharedTransport = Arc<dyn ApiTransport>;

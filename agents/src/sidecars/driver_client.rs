@@ -55,6 +55,10 @@ fn agent_address(node: &Node) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, port))
 }
 
+fn is_behind_nat(node: &Node) -> bool {
+    meta::annotation(&node.metadata, kontiki_proto::tunnel::NODE_ANNOTATION) == Some("true")
+}
+
 /// Makes a call. `failures` selects the node, so that each retry uses the next of the call's nodes.
 pub(super) async fn call_driver(
     caches: &Caches,
@@ -74,19 +78,20 @@ pub(super) async fn call_driver(
         )));
     };
     let with_context = |message: &str| format!("driver {driver} on node {node}: {message}");
-    let agent = caches
+    let (agent, is_behind_nat) = caches
         .state()
         .node(node)
-        .and_then(|node| agent_address(node))
+        .and_then(|node| Some((agent_address(node)?, is_behind_nat(node))))
         .ok_or_else(|| {
             DriverError::OutcomeUnknown(with_context("the Node has no InternalIP or agent port"))
         })?;
-    let api = caches
-        .api
-        .for_node_endpoints(vec![format!("https://{agent}")]);
-    let (_, channel) = build_channels(&api)
-        .map_err(|e| DriverError::OutcomeUnknown(with_context(&e.to_string())))?
-        .remove(0);
+    let url = format!("https://{agent}");
+    let channel = if is_behind_nat {
+        caches.api.channel_through_tunnel(node, &url)
+    } else {
+        build_channels(&caches.api.for_node_endpoints(vec![url])).map(|mut all| all.remove(0).1)
+    };
+    let channel = channel.map_err(|e| DriverError::OutcomeUnknown(with_context(&e.to_string())))?;
     // Fail as a definite refusal, so that a Secret that is deleted with its namespace does not
     // block the deletion of the namespace's PVCs.
     let secrets = read_secret_data(&caches.client, call.secret.as_ref())

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use kontiki_base::{Code, Revision, local_storage};
+use kontiki_proto::tunnel;
 use kontiki_registry::authz::{self, Decision};
 use kontiki_registry::json::str_at;
 use kontiki_registry::rbac::node_access::{self, NodeResource};
@@ -147,7 +148,8 @@ impl NodeAuthorizer {
         let Some(node) = user.node_name() else {
             return Verdict::default();
         };
-        if authz::authorize(user, verb, target) == Decision::Allow {
+        let opens_tunnel = matches!((verb, target), ("get", authz::Target::Path(tunnel::PATH)));
+        if opens_tunnel || authz::authorize(user, verb, target) == Decision::Allow {
             return Verdict::new(Opinion::Allow, "");
         }
         let Some(requested @ (kind, _, name)) = NodeResource::from_request(verb, target) else {

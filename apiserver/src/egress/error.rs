@@ -27,6 +27,8 @@ pub(crate) enum ConnectionError {
     Tls(String),
     #[error("connection timed out")]
     TimedOut,
+    #[error("its agent has no tunnel open; check the agent and its log")]
+    NoTunnel,
     #[error("context deadline exceeded")]
     DeadlineExceeded,
     #[error("this cluster is a sandbox, and connects to nothing outside itself")]

@@ -52,9 +52,4 @@ impl HttpConnection {
             .await
             .map_err(ConnectionError::other)
     }
-
-    /// Returns the value of the `Host` header.
-    pub(crate) fn authority(&self) -> &str {
-        &self.authority
-    }
 }

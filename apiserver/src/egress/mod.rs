@@ -4,6 +4,7 @@
 //! - `state`: [`Egress`], with the credentials and the limit on open connections.
 //! - `node_agent`, `pod`, `service`: connect to a node's agent, a port of a pod and a ready
 //!   endpoint of a Service.
+//! - `tunnels`: the connections that nodes behind NAT open, through which their agents are reached.
 //! - `webhook_client`, `pool`: call webhooks and aggregated API servers over pooled connections.
 //! - `webhook_request`: the URL of a webhook call, and its redirects.
 //! - `webhook_health`: which webhooks this server cannot reach or call.
@@ -25,6 +26,7 @@ mod service;
 mod state;
 mod stream;
 pub(crate) mod tls;
+pub(crate) mod tunnels;
 mod webhook_client;
 pub(crate) mod webhook_health;
 mod webhook_request;

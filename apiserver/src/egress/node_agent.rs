@@ -1,13 +1,18 @@
 //! The client for a node agent's kubelet API: finds the agent's address and connects with the
-//! server's client certificate.
+//! server's client certificate, directly or through the node's tunnel.
 
+use std::fmt::Display;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::body::Body;
 use http::{Response, request};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
 use kontiki_base::Code;
+use kontiki_proto::tunnel::NODE_ANNOTATION;
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
 use rustls::pki_types::ServerName;
@@ -17,74 +22,85 @@ use tokio_rustls::TlsConnector;
 use super::error::ConnectionError;
 use super::http_connection::HttpConnection;
 use super::state::Egress;
-use super::stream::PermitStream;
+use super::stream::{BoxedStream, PermitStream};
 use crate::error::Result;
 use crate::storage::Target;
 
+/// The time for connecting, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// An agent's error body is read up to this size.
 const MAX_ERROR_BODY_BYTES: usize = 4 << 10;
 
+/// Where a node's agent is.
+struct AgentAddress {
+    node: String,
+    /// The agent's certificate must be valid for this host, also in a tunnel.
+    host: String,
+    port: u16,
+    /// The host of such a node is never dialed: here, its private address may be another machine's.
+    is_behind_nat: bool,
+}
+
+impl AgentAddress {
+    fn authority(&self) -> String {
+        let Self { host, port, .. } = self;
+        if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        }
+    }
+
+    fn unreachable(&self, reason: impl Display) -> Status {
+        let node = &self.node;
+        let message = if self.is_behind_nat {
+            format!("cannot connect to node {node}, which is behind NAT: {reason}")
+        } else {
+            let authority = self.authority();
+            format!("cannot connect to node {node} at {authority}: {reason}")
+        };
+        Status::new(Code::Unavailable, message)
+    }
+}
+
 /// A connection to a node's agent, for a single request.
 pub(crate) struct AgentConnection {
-    node: String,
-    port: u16,
+    address: AgentAddress,
     connection: HttpConnection,
 }
 
 impl AgentConnection {
     pub(crate) async fn connect(egress: &Egress, node: &str) -> Result<Self> {
-        let (host, port) = egress.agent_address(node).await?;
+        let address = egress.agent_address(node).await?;
         let Some(connector) = egress.node_connector(node).await? else {
             return Err(Status::unimplemented(
                 "requests to nodes from a server without a client certificate",
             ));
         };
         let permit = egress.acquire_permit()?;
-        let authority = if host.contains(':') {
-            format!("[{host}]:{port}")
-        } else {
-            format!("{host}:{port}")
-        };
-        let connecting = async {
-            let is_local = host
-                .parse()
-                .is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
-            if egress.is_sandbox && !is_local {
-                return Err(ConnectionError::Sandbox);
-            }
-            let tcp = TcpStream::connect((host.as_str(), port))
-                .await
-                .map_err(ConnectionError::other)?;
-            // Interactive input is sent one keystroke at a time, and a connection to a dead peer
-            // must be closed.
-            kontiki_proto::socket::tune(&tcp).map_err(ConnectionError::other)?;
-            let name = ServerName::try_from(host.clone()).map_err(ConnectionError::other)?;
+        let stream = Box::pin(egress.dial_agent(&address)).await?;
+        let handshake = async {
+            let name = ServerName::try_from(address.host.clone());
             let tls = connector
-                .connect(name, tcp)
+                .connect(name.map_err(ConnectionError::other)?, stream)
                 .await
                 .map_err(ConnectionError::other)?;
-            HttpConnection::handshake(
-                &*egress.env,
-                PermitStream::boxed(tls, permit),
-                authority.clone(),
-            )
-            .await
+            let stream = PermitStream::boxed(tls, permit);
+            HttpConnection::handshake(&*egress.env, stream, address.authority()).await
         };
         let connected = tokio::select! {
-            connected = connecting => connected,
+            connected = handshake => connected,
             () = egress.env.sleep(CONNECT_TIMEOUT) => Err(ConnectionError::TimedOut),
         };
-        let connection = connected.map_err(|error| unreachable_error(node, &authority, &error))?;
+        let connection = connected.map_err(|error| address.unreachable(error))?;
         Ok(Self {
-            node: node.into(),
-            port,
+            address,
             connection,
         })
     }
 
     pub(crate) fn port(&self) -> u16 {
-        self.port
+        self.address.port
     }
 
     /// Sends a request whose URI has only a path and a query.
@@ -93,19 +109,9 @@ impl AgentConnection {
         request: request::Builder,
         body: Body,
     ) -> Result<Response<Incoming>> {
-        let authority = self.connection.authority().to_owned();
-        self.connection
-            .send(request, body)
-            .await
-            .map_err(|error| unreachable_error(&self.node, &authority, &error))
+        let response = self.connection.send(request, body).await;
+        response.map_err(|error| self.address.unreachable(error))
     }
-}
-
-fn unreachable_error(node: &str, authority: &str, error: &ConnectionError) -> Status {
-    Status::new(
-        Code::Unavailable,
-        format!("cannot connect to node {node} at {authority}: {error}"),
-    )
 }
 
 /// Reads the message from an agent's error response.
@@ -146,8 +152,36 @@ impl Egress {
         Ok(self.node_tls.borrow().clone())
     }
 
-    /// Returns the host and port of a node's agent.
-    pub(super) async fn agent_address(&self, node: &str) -> Result<(String, u16)> {
+    /// Opens a stream to the kubelet API of a node behind NAT. The caller must run TLS in it.
+    pub(crate) async fn dial_tunnel(&self, node: &str) -> Result<Upgraded, ConnectionError> {
+        self.tunnels.dial(node, CONNECT_TIMEOUT).await
+    }
+
+    async fn dial_agent(&self, address: &AgentAddress) -> Result<BoxedStream> {
+        if address.is_behind_nat {
+            let stream = self.dial_tunnel(&address.node).await;
+            let stream = stream.map_err(|error| address.unreachable(error))?;
+            return Ok(Box::new(TokioIo::new(stream)));
+        }
+        let host = address.host.as_str();
+        if self.is_sandbox && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
+            return Err(address.unreachable(ConnectionError::Sandbox));
+        }
+        let tcp = tokio::select! {
+            tcp = TcpStream::connect((host, address.port)) => tcp,
+            () = self.env.sleep(CONNECT_TIMEOUT) => {
+                return Err(address.unreachable(
+                    "connection timed out; open that port, or run its agent with --behind-nat",
+                ));
+            }
+        };
+        // Interactive input is sent one keystroke at a time, and a connection to a dead peer must be
+        // closed.
+        let tuned = tcp.and_then(|tcp| kontiki_proto::socket::tune(&tcp).map(|()| tcp));
+        Ok(Box::new(tuned.map_err(|error| address.unreachable(error))?))
+    }
+
+    async fn agent_address(&self, node: &str) -> Result<AgentAddress> {
         let target = Target::new(&self.storage.builtin_type("", "v1", "nodes"), "", node);
         let object = self.storage.get_last_known(&target).await?.value();
         let addresses = object["status"]["addresses"]
@@ -169,8 +203,14 @@ impl Egress {
         let host = address_of("InternalIP")
             .or_else(|| address_of("Hostname"))
             .or_else(|| address_of("ExternalIP"));
-        host.map(|h| (h, port)).ok_or_else(|| {
+        let host = host.ok_or_else(|| {
             Status::new(Code::Unavailable, format!("node {node} has no address yet"))
+        })?;
+        Ok(AgentAddress {
+            node: node.into(),
+            host,
+            port,
+            is_behind_nat: object["metadata"]["annotations"][NODE_ANNOTATION] == "true",
         })
     }
 }

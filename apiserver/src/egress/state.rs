@@ -11,6 +11,7 @@ use tokio_rustls::TlsConnector;
 use super::pool::ExternalClients;
 use super::resolver::Resolver;
 use super::tls::ReloadableClientCert;
+use super::tunnels::NodeTunnels;
 use super::webhook_health::WebhookHealth;
 use crate::error::Result;
 use crate::storage::Storage;
@@ -28,6 +29,7 @@ pub(crate) struct Egress {
     /// Connections to webhooks and aggregated API servers.
     pub(super) external_clients: ExternalClients,
     pub(super) resolver: Resolver,
+    pub(crate) tunnels: NodeTunnels,
     pub(crate) webhook_health: WebhookHealth,
     /// One permit for each open connection to a node agent.
     agent_permits: Arc<Semaphore>,
@@ -45,6 +47,7 @@ impl Egress {
         is_sandbox: bool,
     ) -> Self {
         Self {
+            tunnels: NodeTunnels::new(env.clone()),
             env,
             storage,
             node_tls: watch::Sender::new(node_tls),
@@ -64,7 +67,7 @@ impl Egress {
     }
 
     /// Takes a permit for one connection to a node. Fails with 429 if the limit is reached.
-    pub(super) fn acquire_permit(&self) -> Result<OwnedSemaphorePermit> {
+    pub(crate) fn acquire_permit(&self) -> Result<OwnedSemaphorePermit> {
         let permit = self.agent_permits.clone().try_acquire_owned();
         permit.map_err(|_| {
             Status::too_many_requests(

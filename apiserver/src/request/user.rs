@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use futures::future::{BoxFuture, Shared};
 use kontiki_registry::authz::User;
 
 /// The extra attribute of a service account that names the node of its pod.
@@ -14,6 +15,11 @@ pub struct Caller(pub User);
 /// The address that a gRPC call came from. Stored in the call's extensions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerAddr(pub(crate) SocketAddr);
+
+/// Completes when the connection's client certificate has expired or is no longer trusted. Stored in
+/// the extensions of an upgrade request, because the listener does not close upgraded connections.
+#[derive(Clone)]
+pub(crate) struct CertificateUntrusted(pub(crate) Shared<BoxFuture<'static, ()>>);
 
 /// Returns the identity under which the API server makes its own requests.
 pub(crate) fn server_user() -> User {

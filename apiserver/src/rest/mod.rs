@@ -23,4 +23,5 @@ mod watch_websocket;
 pub(crate) mod write;
 
 pub(crate) use api::RestApi;
+pub(crate) use connect::node_tunnel;
 pub(crate) use connect::remote_command::{CommandInput, CommandOutput, channel};

@@ -20,6 +20,7 @@ use super::tasks;
 use super::tls::TlsConfig;
 use crate::certificates::signer::SigningSettings;
 use crate::egress::tls::{ClientIdentity, node_connector};
+use crate::egress::tunnels::TunnelRelay;
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::memory::allowance::{MemoryAllowance, MemoryUsage};
@@ -148,6 +149,11 @@ impl ApiHandle {
         self.parts.security.set_front_proxy(identity);
     }
 
+    /// Lets this server reach the nodes behind NAT that have a tunnel only to other servers.
+    pub fn set_tunnel_relay(&self, relay: TunnelRelay) {
+        self.parts.egress.tunnels.set_relay(relay);
+    }
+
     /// Sets the addresses of the servers behind the `kubernetes` Service.
     pub fn set_advertised_addresses(&self, servers: Vec<SocketAddr>) {
         self.parts.advertise.set(servers);
@@ -233,6 +239,7 @@ impl ApiHandle {
         self.parts.shutdown.begin();
         // An error means that the listener has already stopped.
         let _ = self.done.wait_for(|done| *done).await;
+        self.parts.egress.tunnels.close_all();
         if let Some(audit) = &self.parts.security.audit {
             audit.flush_on_shutdown(&*self.parts.env).await;
         }
@@ -334,6 +341,7 @@ impl ApiServer {
         let shutdown = parts.shutdown.clone();
         let local = LocalConnector {
             chain: Arc::downgrade(&chain),
+            egress: Arc::downgrade(&parts.egress),
             state: state.subscribe(),
             shutdown: shutdown.clone(),
         };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use futures::FutureExt as _;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -25,6 +26,7 @@ use super::tls;
 use crate::authn::credentials;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::filters::memory::{Connection, STREAM_WINDOW_BYTES};
+use crate::request::user::CertificateUntrusted;
 use crate::response::basic::error_response;
 use crate::util::shutdown::Shutdown;
 
@@ -247,12 +249,17 @@ async fn serve_connection(
         state.clone(),
         env,
     );
+    let untrusted = untrusted.boxed().shared();
+    let for_upgrades = CertificateUntrusted(untrusted.clone());
     let stream = revoked_keys.guard(key_id.filter(|_| !is_revoked), stream);
     // The stream owns the charge, because an upgraded one outlives this function.
     let stream = InspectReader::new(stream, move |_| {
         let _owned = &connection;
     });
-    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        if request.headers().contains_key(http::header::UPGRADE) {
+            request.extensions_mut().insert(for_upgrades.clone());
+        }
         let chain = chain.clone();
         let peer = peer.clone();
         let state = state.clone();

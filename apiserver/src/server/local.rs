@@ -1,12 +1,14 @@
 //! Connections from clients in the server's own process, which need no socket, TLS or HTTP/2. Their
 //! requests pass the same handler chain as all others.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 
 use axum::body::Body;
 use http::{Request, Response};
+use hyper::upgrade::Upgraded;
 use kontiki_proto::revocation::client_key_id;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -14,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::listener::{ListenerState, MAX_CONCURRENT_STREAMS, explain_no_quorum};
 use super::router::Router;
 use crate::authn::credentials;
+use crate::egress::Egress;
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::request::user::server_user;
@@ -27,6 +30,7 @@ const MAX_STARTING_REQUESTS: usize = 4;
 #[derive(Clone, Debug)]
 pub struct LocalConnector {
     pub(super) chain: Weak<HandlerChain<Router>>,
+    pub(super) egress: Weak<Egress>,
     pub(super) state: watch::Receiver<ListenerState>,
     pub(super) shutdown: Shutdown,
 }
@@ -75,6 +79,16 @@ impl LocalConnector {
             connection: None,
         };
         self.open(peer, None)
+    }
+
+    /// Opens a stream to the kubelet API of a node behind NAT. The caller must run TLS in it.
+    ///
+    /// # Errors
+    /// Fails if no server has a working tunnel to the node.
+    pub async fn dial_tunnel(&self, node: &str) -> io::Result<Upgraded> {
+        let egress = self.egress.upgrade();
+        let egress = egress.ok_or_else(|| io::Error::other(ConnectionClosed))?;
+        egress.dial_tunnel(node).await.map_err(io::Error::other)
     }
 
     fn open(&self, peer: Peer, key_id: Option<String>) -> LocalConnection {

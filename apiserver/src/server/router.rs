@@ -19,8 +19,8 @@ use crate::memory;
 use crate::request::path::Path;
 use crate::request::request_info::RequestInfo;
 use crate::response::basic::{error_response, page_not_found};
-use crate::rest::RestApi;
 use crate::rest::history::{self, HistoryRead};
+use crate::rest::{RestApi, node_tunnel};
 use crate::storage::Storage;
 
 /// Paths that the enclosing process serves through its extra routes.
@@ -54,6 +54,11 @@ impl Handler for Router {
         match &info.path {
             Path::NonResource(path) if EXTRA_ROUTE_PATHS.contains(&path.as_str()) => {
                 self.grpc.serve(request).await
+            }
+            Path::NonResource(path) if node_tunnel::is_endpoint(path) => {
+                let response = Box::pin(node_tunnel::serve(&self.rest.rest, &user, path, request));
+                let response = response.await;
+                response.unwrap_or_else(|status| error_response(&status))
             }
             _ => self.rest.serve(user, peer, info, request).await,
         }

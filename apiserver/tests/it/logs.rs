@@ -174,7 +174,7 @@ pub(crate) async fn start_with_agent(pki: Pki, agent_addr: SocketAddr) -> Server
 }
 
 /// Requests the pod's log with `follow=true` and returns the streaming body.
-async fn follow_log(apiserver: &Server) -> hyper::body::Incoming {
+pub(crate) async fn follow_log(apiserver: &Server) -> hyper::body::Incoming {
     let url = format!("https://localhost{PODS}/p/log?follow=true&tailLines=5&pretty=1");
     let request = http::Request::builder()
         .method(Method::GET)

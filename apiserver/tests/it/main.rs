@@ -65,6 +65,7 @@ mod node_authorizer;
 mod node_proxy;
 mod node_reads;
 mod node_restriction;
+mod node_tunnels;
 mod optional_admission;
 mod pod_certificates;
 mod pod_deletion;

@@ -6,9 +6,11 @@
 
 use std::sync::{Arc, OnceLock};
 
-use kontiki_apiserver::{LocalConnection, LocalConnector};
+use kontiki_apiserver::{LocalConnection, LocalConnector, TunnelRelay};
+use kontiki_base::BoxFuture;
 use kontiki_client::ApiConfig;
 use kontiki_client::transport::{ApiTransport, Channel, ChannelError, SharedTransport};
+use kontiki_client::tunnel::{self, Upgraded};
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
@@ -46,6 +48,14 @@ pub(crate) fn as_server(server: LocalServer) -> ApiConfig {
     ApiConfig::with_channels(vec![("https://localhost".into(), channel)])
 }
 
+/// Returns the function with which an API server uses the tunnels of the servers in `config`.
+pub(crate) fn tunnel_relay(config: ApiConfig) -> TunnelRelay {
+    Arc::new(move |node| {
+        let config = config.clone();
+        Box::pin(async move { tunnel::dial_through_servers(&config, &node).await })
+    })
+}
+
 struct LocalTransport {
     network: SharedTransport,
     server: LocalServer,
@@ -74,6 +84,12 @@ impl ApiTransport for LocalTransport {
 
     fn node_ca(&self) -> Option<Vec<u8>> {
         self.network.node_ca()
+    }
+
+    fn dial_tunnel(&self, node: &str) -> Option<BoxFuture<'static, std::io::Result<Upgraded>>> {
+        let server = self.server.get()?.clone();
+        let node = node.to_owned();
+        Some(Box::pin(async move { server.dial_tunnel(&node).await }))
     }
 }
 

@@ -39,7 +39,7 @@ use tokio::sync::watch;
 
 use crate::fitness::local::{Collector, ServerParts, announce_shutdown};
 use crate::fitness::{Monitor, OverrunWatch, Verdict, write_guard};
-use crate::local_client::{LocalServer, with_local_server};
+use crate::local_client::{LocalServer, tunnel_relay, with_local_server};
 use crate::memory::MemoryManager;
 use crate::status::{ProblemCounts, StatusReporter};
 use crate::store_runtime::{StoreRuntime, reload_on_hangup, wait_for_failure};
@@ -232,6 +232,7 @@ async fn serve(
         .await
         .context("cannot start the API server")?;
     local_server.get_or_init(|| api.local_connector());
+    api.set_tunnel_relay(tunnel_relay(lifecycle.client_config()));
     let cached_json = api.cached_json_lookup();
     caches.share_json(Box::new(move |kind, key| {
         cached_json(kind.group(), kind.plural(), key)

@@ -7,6 +7,7 @@
 //!   runtimes do not support. The runtime's side uses `spdy`.
 //! - `proxy`: the HTTP proxy to pods, Services and nodes. `link_rewrite` and `html_rewrite` make
 //!   the links in responses point through it.
+//! - `node_tunnel`: accepts the tunnels of nodes behind NAT.
 //! - `kubelet`, `splice`, `shutdown_body`: shared helpers.
 
 pub(crate) mod admission;
@@ -14,6 +15,7 @@ mod html_rewrite;
 mod kubelet;
 mod link_rewrite;
 pub(crate) mod log;
+pub(crate) mod node_tunnel;
 mod portforward_tunnel;
 pub(crate) mod proxy;
 pub(crate) mod remote_command;
