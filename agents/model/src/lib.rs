@@ -10,6 +10,7 @@
 //! - [`resources`], [`host_port`], [`node_affinity`], [`pending`]: what a pod requests, where it may
 //!   run, and whether it waits for the scheduler.
 //! - [`pv_helpers`], [`attachment`]: PVs, PVCs and VolumeAttachments.
+//! - [`cloud_provider`]: the taint and the annotation that a cloud controller manager reads.
 //! - [`dra`]: dynamic resource allocation.
 //! - [`failover`]: the lease on a pod that must never run twice.
 //! - [`node_silence`]: the periods in which the leader hears from no node.
@@ -21,6 +22,7 @@
 //! - [`plural`]: counts in messages.
 
 pub mod attachment;
+pub mod cloud_provider;
 pub mod cluster_network;
 pub mod cluster_state;
 pub mod conditions;

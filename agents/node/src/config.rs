@@ -102,6 +102,8 @@ pub struct NetworkConfig {
     pub proxy_metrics_address: Option<SocketAddr>,
     /// Selects the addresses that serve node ports. If empty, those are the node's own.
     pub node_port_addresses: Vec<NodePortSelector>,
+    /// Whether machines outside the node's own network cannot connect to it.
+    pub is_behind_nat: bool,
 }
 
 /// One value of `--nodeport-addresses`.
@@ -191,6 +193,10 @@ pub struct Registration {
     /// Applied only when the Node is created.
     pub taints: Vec<Taint>,
     pub provider_id: Option<String>,
+    /// The node's addresses of the type `ExternalIP`.
+    pub external_ips: Vec<IpAddr>,
+    /// Whether a cloud controller manager initializes the Node, and owns its addresses.
+    pub has_external_cloud_provider: bool,
 }
 
 /// Node capacity that overrides the values detected on the host.

@@ -38,6 +38,16 @@ pub enum SessionState {
     Refused,
 }
 
+/// The state of a tunnel to a server. A better state is less than a worse one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TunnelState {
+    Open,
+    #[default]
+    Connecting,
+    /// Holds a description of the failure.
+    Failed(String),
+}
+
 /// The node's configuration and shared services, which steps and background tasks use.
 pub struct NodeContext {
     pub runtime: Arc<dyn PodRuntime>,
@@ -80,6 +90,8 @@ pub struct NodeContext {
     /// Whether the host is shutting down. The node then admits no pods.
     pub(crate) is_shutting_down: watch::Sender<bool>,
     pub(crate) session_state: watch::Sender<SessionState>,
+    /// On a node behind NAT, the best state of any of its tunnels.
+    pub(crate) tunnel_state: watch::Sender<TunnelState>,
     /// The cgroup driver, resolved on first use.
     pub cgroup_driver: OnceCell<CgroupDriver>,
     /// Query counters of the node's DNS server, if it runs one.

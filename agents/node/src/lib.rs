@@ -74,4 +74,4 @@ pub use dns::listen_address as dns_listen_address;
 pub use images::credential_provider::CredentialProviderConfig;
 pub use images::provider_token::TokenAttributes;
 pub use images::registries::Registries;
-pub use session::node_status::{PACKET_RULES_REFUSED, POD_NETWORK_PROBLEM};
+pub use session::node_status::{PACKET_RULES_REFUSED, POD_NETWORK_PROBLEM, TUNNEL_OPEN};

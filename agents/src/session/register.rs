@@ -9,8 +9,10 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::{ApiError, Client};
 use kontiki_control::Kind;
 use kontiki_control::attachment::UPSTREAM_NAMES_ANNOTATION;
+use kontiki_control::cloud_provider::PROVIDED_NODE_IP_ANNOTATION;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::node::Hello;
+use kontiki_proto::tunnel;
 use serde_json::{Map, Value, json};
 
 use super::machine::{self, Machine};
@@ -27,6 +29,14 @@ const AGENT_STATUS_FIELDS: &[&str] = &[
     "runtimeHandlers",
     "features",
     "declaredFeatures",
+];
+
+/// The annotations that are removed if the agent does not report them: its flags have changed, or it
+/// was rolled back to a version that lacks the feature.
+const AGENT_ANNOTATIONS: [&str; 3] = [
+    UPSTREAM_NAMES_ANNOTATION,
+    PROVIDED_NODE_IP_ANNOTATION,
+    tunnel::NODE_ANNOTATION,
 ];
 
 /// Returns the node's pod CIDR, or an empty string if none is assigned yet.
@@ -168,12 +178,10 @@ async fn update_node(
             metadata.insert(field.into(), Value::Object(changes));
         }
     }
-    // An agent that was rolled back knows only the old names of VolumeAttachments.
-    let knows_names =
-        |node: &Value| node["metadata"]["annotations"][UPSTREAM_NAMES_ANNOTATION].is_string();
-    if knows_names(stored) && !knows_names(desired) {
-        metadata.entry("annotations").or_insert(Value::Null)[UPSTREAM_NAMES_ANNOTATION] =
-            Value::Null;
+    for name in AGENT_ANNOTATIONS {
+        if has_annotation(stored, name) && !has_annotation(desired, name) {
+            metadata.entry("annotations").or_insert(Value::Null)[name] = Value::Null;
+        }
     }
     let mut changes = json!({ "metadata": metadata });
     // The provider ID cannot be changed once it is set.
@@ -192,15 +200,8 @@ async fn update_node(
             .patch(Kind::Node, key, "", PatchType::Merge, &changes)
             .await?;
     }
-    let mut status = agent_status_changes(&stored["status"], &desired["status"]);
-    let reported = desired["status"]["conditions"]
-        .as_array()
-        .map(Vec::as_slice)
-        .unwrap_or_default();
     let now = kontiki_control::meta::rfc3339(caches.env.now_wall());
-    if let Some(conditions) = merge_conditions(&stored["status"]["conditions"], reported, &now) {
-        status.insert("conditions".into(), conditions);
-    }
+    let status = status_changes(stored, desired, &now);
     if !status.is_empty() {
         // Require the `resourceVersion` that was read, unless the metadata patch above has just
         // changed it.
@@ -219,6 +220,36 @@ async fn update_node(
             .await?;
     }
     Ok(())
+}
+
+fn has_annotation(node: &Value, name: &str) -> bool {
+    node["metadata"]["annotations"][name].is_string()
+}
+
+/// Returns the merge patch for the status of the `stored` Node. It is empty if nothing changes.
+fn status_changes(stored: &Value, desired: &Value, now: &str) -> Map<String, Value> {
+    let mut patch = agent_status_changes(&stored["status"], &desired["status"]);
+    // As in the kubelet, the agent's addresses only bridge the time until a cloud controller acts.
+    if has_annotation(desired, PROVIDED_NODE_IP_ANNOTATION)
+        && !status_list(stored, "addresses").is_empty()
+    {
+        patch.remove("addresses");
+    }
+    let mut kept = status_list(stored, "conditions").to_vec();
+    if !has_annotation(desired, tunnel::NODE_ANNOTATION) {
+        kept.retain(|condition| condition["type"] != tunnel::UNAVAILABLE_CONDITION);
+    }
+    let has_removed = kept.len() < status_list(stored, "conditions").len();
+    let kept = Value::Array(kept);
+    let merged = merge_conditions(&kept, status_list(desired, "conditions"), now);
+    if let Some(conditions) = merged.or(has_removed.then_some(kept)) {
+        patch.insert("conditions".into(), conditions);
+    }
+    patch
+}
+
+fn status_list<'a>(node: &'a Value, field: &str) -> &'a [Value] {
+    node["status"][field].as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Returns the agent-owned status fields that differ from the stored ones, as a merge patch.

@@ -112,6 +112,11 @@ fn create_pod(fake: &FakeApiServer, status: &Value) {
     }));
 }
 
+fn set_status(fake: &FakeApiServer, field: &str, value: Value) {
+    let key = ObjectKey::new("", "n1");
+    fake.update(Kind::Node, &key, |node| node["status"][field] = value);
+}
+
 fn registered_address(fake: &FakeApiServer) -> Value {
     node(fake)["status"]["addresses"][0]["address"].clone()
 }
@@ -416,4 +421,55 @@ fn hello_with_metadata(field: &str, value: Value) -> Hello {
     node["metadata"][field] = value;
     hello.node_json = node.to_string().into();
     hello
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn addresses_of_a_cloud_controller_survive_restarts_of_server_and_agent() {
+    const PROVIDED_IP: &str = "alpha.kubernetes.io/provided-node-ip";
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    let server = start_server(&api, &[], Some(1)).await;
+    let external = hello_with_metadata("annotations", json!({PROVIDED_IP: "10.0.0.1"}));
+    connect(&server, external.clone()).await.unwrap().abort();
+    assert_eq!(registered_address(&fake), "10.0.0.1");
+
+    let from_cloud = json!([
+        { "type": "InternalIP", "address": "10.0.0.1" },
+        { "type": "ExternalIP", "address": "203.0.113.7" },
+        { "type": "InternalDNS", "address": "n1.cloud.example" },
+    ]);
+    set_status(&fake, "addresses", from_cloud.clone());
+    let restarted = start_server(&api, &[], Some(2)).await;
+    for boot in [1, 2] {
+        let hello = Hello {
+            boot,
+            ..external.clone()
+        };
+        let session = connect_until_decided(&restarted, hello).await;
+        session.unwrap().abort();
+        assert_eq!(node(&fake)["status"]["addresses"], from_cloud, "run {boot}");
+    }
+
+    // Without a cloud provider the agent owns the addresses, as the kubelet does.
+    let session = connect_until_decided(&restarted, hello(3, "10.0.0.1", "a")).await;
+    session.unwrap().abort();
+    assert_eq!(node(&fake)["status"]["addresses"], json!([from_cloud[0]]));
+    assert!(node(&fake)["metadata"]["annotations"][PROVIDED_IP].is_null());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_is_no_longer_behind_nat_loses_its_annotation_and_condition() {
+    use kontiki_proto::tunnel::{NODE_ANNOTATION, UNAVAILABLE_CONDITION};
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    let server = start_server(&api, &[], Some(1)).await;
+    let behind_nat = hello_with_metadata("annotations", json!({NODE_ANNOTATION: "true"}));
+    connect(&server, behind_nat).await.unwrap().abort();
+    let failed = json!({ "type": UNAVAILABLE_CONDITION, "status": "True" });
+    let ready = condition(&fake, "Ready").unwrap();
+    set_status(&fake, "conditions", json!([failed, ready]));
+    let session = connect_until_decided(&server, hello(2, "10.0.0.1", "a")).await;
+    session.unwrap().abort();
+    assert!(node(&fake)["metadata"]["annotations"][NODE_ANNOTATION].is_null());
+    assert_eq!(node(&fake)["status"]["conditions"], json!([ready]));
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{ArgAction, Args};
 use kontiki_node::Capacity;
 use kontiki_node::cgroups::CgroupDriver;
 
@@ -43,6 +43,17 @@ pub struct AgentArgs {
     /// address of the route to the servers, and another one of the same interface]
     #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = heading::NETWORK)]
     pub(crate) node_ip: Vec<std::net::IpAddr>,
+
+    /// Open tunnels to the servers for logs, exec, port forwarding and webhooks, so that this node
+    /// needs no open port. Its pods reach only the pods of nodes on the same link
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1)]
+    #[arg(
+        require_equals = true,
+        default_value_t = false,
+        default_missing_value = "true"
+    )]
+    #[arg(help_heading = heading::NETWORK)]
+    pub(crate) behind_nat: bool,
 
     /// Socket of a CRI v1 container runtime. Without it, `kontiki agent` simulates pods and
     /// `kontiki agent install` looks for a runtime

@@ -260,6 +260,7 @@ impl NodeNetworkArgs {
             resolv_conf: self.resolv_conf.clone(),
             proxy_metrics_address: self.proxy_metrics_bind_address,
             node_port_addresses: self.nodeport_addresses.clone(),
+            is_behind_nat: false,
         })
     }
 }

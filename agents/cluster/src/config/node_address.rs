@@ -40,6 +40,18 @@ pub fn network_config(
     cluster: ClusterNetwork,
     node_ip: IpAddr,
 ) -> Result<NetworkConfig> {
+    let secondary_ip = secondary_ip(args, &cluster, node_ip)?;
+    Ok(NetworkConfig {
+        is_behind_nat: args.behind_nat,
+        ..args.network.to_config(cluster, secondary_ip)?
+    })
+}
+
+fn secondary_ip(
+    args: &AgentArgs,
+    cluster: &ClusterNetwork,
+    node_ip: IpAddr,
+) -> Result<Option<IpAddr>> {
     let families = cluster.families();
     let given: Vec<IpFamily> = args.node_ip.iter().copied().map(IpFamily::of).collect();
     ensure!(
@@ -49,9 +61,7 @@ pub fn network_config(
     );
     // Pods that are simulated, or on loopback, have no routes that depend on the addresses.
     if args.cri_socket.is_none() || node_ip.is_loopback() {
-        return args
-            .network
-            .to_config(cluster, args.node_ip.get(1).copied());
+        return Ok(args.node_ip.get(1).copied());
     }
     let primary = cluster.primary_family();
     ensure!(
@@ -70,7 +80,7 @@ pub fn network_config(
                 )
             })
     });
-    args.network.to_config(cluster, secondary_ip.transpose()?)
+    secondary_ip.transpose()
 }
 
 /// Returns the certificate manager of an installed agent.

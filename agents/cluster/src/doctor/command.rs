@@ -178,7 +178,9 @@ async fn check_agent(args: &DoctorArgs, agent: &AgentArgs) -> Result<Vec<Finding
             .check_common(chosen.unwrap_or(network.backend))
             .await,
     );
-    findings.extend(machine.check_reachable(&[agent.listen]));
+    if !agent.behind_nat {
+        findings.extend(machine.check_reachable(&[agent.listen]));
+    }
     if let Some(socket) = &agent.cri_socket {
         let backend = chosen.or(Some(network.backend).filter(|backend| *backend == Backend::None));
         findings.extend(machine.check_node(Ok(socket), backend).await);

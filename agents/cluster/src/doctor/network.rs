@@ -168,7 +168,7 @@ pub(super) async fn check_servers(servers: &[String]) -> Finding {
 }
 
 /// Checks that a service that is not running yet can bind its addresses, given with their flags.
-pub(super) fn check_ports(ports: &[(&str, SocketAddr)]) -> Vec<Finding> {
+pub(crate) fn check_ports(ports: &[(&str, SocketAddr)]) -> Vec<Finding> {
     let conflict = |(flag, addr): &(&str, SocketAddr)| {
         let error = TcpListener::bind(addr).err()?;
         Some(Check::Ports.problem(

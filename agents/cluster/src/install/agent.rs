@@ -13,6 +13,7 @@ use kontiki_control::proxy::reserved::DEFAULT_PROXY_METRICS_ADDRESS;
 use kontiki_node::runtime::PodRuntime as _;
 use kontiki_node::runtime::cri::CriRuntime;
 use kontiki_proto::env::SystemEnv;
+use kontiki_proto::tunnel::UNAVAILABLE_CONDITION;
 use kontiki_registry::json::{list_at, str_at};
 use serde_json::Value;
 
@@ -23,7 +24,7 @@ use crate::client::cert_manager::CertManager;
 use crate::config::agent::AgentArgs;
 use crate::config::file::Settings;
 use crate::doctor::machine::Machine;
-use crate::doctor::network::{NodePorts, check_node_ports};
+use crate::doctor::network::{NodePorts, check_node_ports, check_ports};
 use crate::doctor::runtime::{cni_files, describe_runtime, find_runtime};
 use crate::host::address;
 use crate::host::paths::{PKI_DIR, REGISTERED_MARKER};
@@ -94,7 +95,7 @@ pub async fn run(
             std::fs::read(&marker).ok() != earlier_run,
             "the agent has not connected to a server since it was started"
         );
-        check_node_ready(&client, &args.name, has_other_cni).await
+        check_node_ready(&client, &args.name, has_other_cni, args.behind_nat).await
     };
     installer.start_service(check_ready).await
 }
@@ -141,16 +142,21 @@ async fn check_host(
     if let Some(ip) = cert_manager.address {
         crate::config::node_address::network_config(&args, network.clone(), ip)?;
     }
+    let listener = (!installer.is_reinstall).then_some(("listen", args.listen));
     let machine = Machine {
         network: &network,
         is_new_cluster: false,
         cluster: Some(&cluster),
         ip: cert_manager.address,
-        ports: Vec::from_iter((!installer.is_reinstall).then_some(("listen", args.listen))),
+        ports: Vec::from_iter(listener.filter(|_| !args.behind_nat)),
     };
     let chosen = args.network.pod_network_backend;
     let backend = chosen.unwrap_or(network.backend);
     let mut findings = machine.check_common(backend).await;
+    // Behind NAT, the port must be free but need not be reachable.
+    if let Some(listener) = listener.filter(|_| args.behind_nat) {
+        findings.extend(check_ports(&[listener]));
+    }
     if let Some(socket) = &args.cri_socket {
         // Without the setting, the agent yields to any CNI file, as existing nodes expect. A new
         // node uses another plugin only if it is told to.
@@ -180,16 +186,36 @@ async fn check_host(
     Ok(network)
 }
 
-async fn check_node_ready(client: &Client, name: &str, has_other_cni: bool) -> Result<()> {
+async fn check_node_ready(
+    client: &Client,
+    name: &str,
+    has_other_cni: bool,
+    is_behind_nat: bool,
+) -> Result<()> {
     let node: Value = client
         .get(Kind::Node, &ObjectKey::new("", name))
         .await
         .context("the node has not registered")?
         .parse()?;
+    if is_behind_nat {
+        check_tunnel(&node)?;
+    }
     if readiness(&node, has_other_cni)? == Readiness::NeedsCniPlugin {
         eprintln!("the node will be Ready once its CNI plugin runs: apply the plugin's manifest");
     }
     Ok(())
+}
+
+/// Fails if the node reports that it has no tunnel open.
+fn check_tunnel(node: &Value) -> Result<()> {
+    let mut conditions = list_at(node, &["status", "conditions"]).iter();
+    match conditions.find(|condition| condition["type"] == UNAVAILABLE_CONDITION) {
+        Some(condition) if condition["reason"] != kontiki_node::TUNNEL_OPEN => bail!(
+            "the servers cannot reach the node: {}",
+            str_at(condition, &["message"])
+        ),
+        _ => Ok(()),
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -35,8 +35,8 @@ use crate::pod::static_pods::mirror::StaticPodState;
 use crate::pod::sync::{
     SyncInput, SyncLoop, eviction_manager, mounted_objects, shutdown_manager, static_pods,
 };
-use crate::server::PodRegistry;
 use crate::server::pod_resources::PodResourcesService;
+use crate::server::{KubeletServer, PodRegistry};
 use crate::session::node_status::MachineInfo;
 use crate::session::usage::UsageMeter;
 use crate::session::{HeartbeatData, Session, StatusOutbox, node_status};
@@ -79,13 +79,7 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
             .map_err(io_error(format!("cannot listen on {listen}")))?
             .port();
         address = std::net::SocketAddr::new(config.node_ip, port).to_string();
-        let serve = server::serve(
-            listener,
-            &config.api,
-            Arc::clone(&ctx),
-            Arc::clone(&pod_registry),
-        )?;
-        tasks.push(env.spawn("node server", Box::pin(serve)));
+        tasks.extend(spawn_kubelet_api(&config, &ctx, &pod_registry, listener)?);
     }
     let (heartbeat_tx, heartbeat_data) = watch::channel(HeartbeatData::default());
     let (node_tx, node_json) = watch::channel(Vec::new());
@@ -187,6 +181,23 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
         inputs: rx,
         other_tasks: tasks,
     })
+}
+
+/// Serves the kubelet API on the listener and, behind NAT, through tunnels.
+fn spawn_kubelet_api(
+    config: &NodeConfig,
+    ctx: &Arc<NodeContext>,
+    pod_registry: &Arc<PodRegistry>,
+    listener: tokio::net::TcpListener,
+) -> Result<Vec<Task>, NodeError> {
+    let server = KubeletServer::new(&config.api, Arc::clone(ctx), Arc::clone(pod_registry))?;
+    let listen = Arc::clone(&server).listen(listener);
+    let mut tasks = vec![ctx.env.spawn("node server", Box::pin(listen))];
+    if config.network.is_behind_nat {
+        let tunnels = server::tunnel::run(server, Arc::clone(ctx));
+        tasks.push(ctx.env.spawn("node tunnels", Box::pin(tunnels)));
+    }
+    Ok(tasks)
 }
 
 /// Creates the agent's directories and detects the host's properties.
@@ -362,6 +373,7 @@ fn build_context(
         ),
         is_shutting_down: watch::Sender::default(),
         session_state: watch::Sender::default(),
+        tunnel_state: watch::Sender::default(),
         cgroup_driver: tokio::sync::OnceCell::new(),
         // Simulated pods send no DNS queries.
         dns_metrics: serves_dns.then(Arc::default),
@@ -395,6 +407,7 @@ async fn update_node_status(
     let mut conditions = node_status::NodeConditions::default();
     let mut pressure = ctx.pressure.subscribe();
     let mut is_shutting_down = ctx.is_shutting_down.subscribe();
+    let mut tunnel_state = ctx.tunnel_state.subscribe();
     let mut not_ready_count = 0_u64;
     loop {
         let readiness = ctx.runtime.readiness().await;
@@ -405,6 +418,8 @@ async fn update_node_status(
             .clone_from(&pressure.borrow_and_update());
         conditions.rule_errors.clone_from(&ctx.rule_errors.borrow());
         conditions.network_problem = ctx.network_problems.message();
+        let tunnel = tunnel_state.borrow_and_update().clone();
+        conditions.tunnel = config.network.is_behind_nat.then_some(tunnel);
         let is_node_missing = node_json.borrow().is_empty();
         if is_node_missing
             && let (Ok(version), Ok(features)) =
@@ -444,6 +459,7 @@ async fn update_node_status(
             () = ctx.env.sleep(interval) => {}
             _ = pressure.changed() => {}
             _ = is_shutting_down.changed() => {}
+            _ = tunnel_state.changed() => {}
         }
     }
 }

@@ -170,6 +170,14 @@ impl<'a> Controller<'a> {
                 node_ip: config.node_ip,
             };
             let backend = config.network.effective_backend();
+            let is_behind_nat = config.network.is_behind_nat;
+            routes::remove_peers_across_nat(
+                config.node_ip,
+                is_behind_nat,
+                &mut nodes,
+                behind_router,
+            )
+            .await?;
             outcome = routes::sync(local, backend, &nodes, behind_router).await;
         }
         if let Some(own) = own {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Not;
 
 use k8s_openapi::api::core::v1::Node;
 use kontiki_client::api::Object;
@@ -21,6 +22,8 @@ pub(super) struct Advertised {
     pub(super) backend: String,
     /// The MTU of the node's pods.
     pub(super) mtu: u32,
+    #[serde(rename = "behindNAT", default, skip_serializing_if = "Not::not")]
+    pub(super) is_behind_nat: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,6 +59,11 @@ impl Peer {
             .iter()
             .copied()
             .find(|ip| IpFamily::of(*ip) == family)
+    }
+
+    pub(super) fn is_behind_nat(&self) -> bool {
+        let advertised = self.advertised.as_ref();
+        advertised.is_some_and(|settings| settings.is_behind_nat)
     }
 
     /// Returns whether the node wants all its pod traffic to be tunneled.

@@ -87,13 +87,15 @@ impl Check {
     }
 }
 
-/// Returns the checks of the nodes that follow this one. Nodes that are not ready are left out.
+/// Returns the checks of the nodes that follow this one. Nodes that are not ready are left out,
+/// and so are those behind NAT, whose pods are not expected to be reachable.
 fn peer_checks(own_name: &str, own_mtu: u32, nodes: &Peers) -> Vec<Check> {
     let after = nodes.range::<str, _>((Bound::Excluded(own_name), Bound::Unbounded));
     let before = nodes.range::<str, _>((Bound::Unbounded, Bound::Excluded(own_name)));
     let probed_mtu = |peer: &Peer| Some(peer.advertised.as_ref().filter(|_| peer.is_ready)?.mtu);
     let probed = after
         .chain(before)
+        .filter(|(_, peer)| !peer.is_behind_nat())
         .filter_map(|(name, peer)| Some((name, peer, probed_mtu(peer)?)));
     let mut checks = Vec::new();
     for (node, peer, mtu) in probed.take(MAX_PEERS) {
@@ -230,7 +232,10 @@ pub(super) async fn run(
     let rounds = async {
         let mut failed_rounds: BTreeMap<Check, u32> = BTreeMap::new();
         loop {
-            let mut checks = peer_checks(&config.name, mtu, &nodes.borrow());
+            let mut checks = Vec::new();
+            if !config.network.is_behind_nat {
+                checks = peer_checks(&config.name, mtu, &nodes.borrow());
+            }
             checks.extend(dns.map(Check::Dns));
             let unanswered = run_round(config, &netns, checks).await?.into_iter();
             let count = |check: Check| {
@@ -268,6 +273,7 @@ mod tests {
                 advertised: (n != 18).then(|| Advertised {
                     backend: "auto".into(),
                     mtu: 1_350,
+                    is_behind_nat: n == 1,
                 }),
                 is_ready: n != 19,
                 ips: Vec::new(),
@@ -278,7 +284,7 @@ mod tests {
         let all: Vec<&Check> = checks.iter().collect();
         let problem = describe(&all).unwrap();
         assert!(
-            problem.contains("pods of n00, n01, n02, n03, n04, n05, n16, n17:"),
+            problem.contains("pods of n00, n02, n03, n04, n05, n06, n16, n17:"),
             "{problem}"
         );
         assert!(!problem.contains("--pod-mtu"), "{problem}");

@@ -15,6 +15,35 @@ use crate::host::netlink::{Netlink, NextHop, Route};
 /// The routing protocol ID that marks Kontiki's routes, so that other routes are left alone.
 pub const ROUTE_PROTOCOL: u8 = 76;
 
+/// Removes the peers whose pods get no route, because NAT lies between them and this node.
+///
+/// The address of a node behind NAT means something only on its own link. Elsewhere it is
+/// unreachable, or belongs to an unrelated host. `behind_router` is as for [`sync`].
+pub(super) async fn remove_peers_across_nat(
+    node_ip: IpAddr,
+    is_behind_nat: bool,
+    peers: &mut Peers,
+    behind_router: &mut BTreeSet<IpAddr>,
+) -> Result<()> {
+    let needs_same_link = |peer: &Peer| {
+        let ip = peer.ip(IpFamily::of(node_ip));
+        ip.filter(|_| is_behind_nat || peer.is_behind_nat())
+    };
+    let mut unchecked = Vec::from_iter(peers.values().filter_map(needs_same_link));
+    unchecked.retain(|ip| !behind_router.contains(ip));
+    if !unchecked.is_empty() {
+        let netlink = Netlink::connect().context("cannot open a netlink socket")?;
+        for ip in unchecked {
+            // The lookup fails if there is no route at all.
+            if ip == node_ip || !matches!(netlink.is_behind_router(ip).await, Ok(false)) {
+                behind_router.insert(ip);
+            }
+        }
+    }
+    peers.retain(|_, peer| needs_same_link(peer).is_none_or(|ip| !behind_router.contains(&ip)));
+    Ok(())
+}
+
 /// Adds the routes to the `peers`, which do not include this node, and removes stale ones. Routes
 /// that are already correct are not written again.
 ///
@@ -177,6 +206,7 @@ async fn remove_stale(netlink: &Netlink, present: &[Route], peers: &Peers) -> Re
 
 #[cfg(test)]
 mod tests {
+    use super::super::peers::Advertised;
     use super::vxlan::DEVICE;
     use super::*;
     use crate::host::command::run;
@@ -263,6 +293,36 @@ mod tests {
         let error = sync_as(0, Backend::Auto, &peers(&[7])).await.unwrap_err();
         assert!(error.contains("another route to 10.244.7.0/24"), "{error}");
         assert!(first_column("ip", "route show proto 76").await.is_empty());
+    }
+
+    #[tokio::test]
+    async fn node_behind_nat_is_routed_only_on_its_own_link() {
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+            return kontiki_skip::skip("needs root");
+        }
+        let setup = "link add v0 up type veth peer name v1\nlink set v1 up\n\
+            address add 10.0.0.2/23 dev v0\nroute add 10.0.2.0/24 via 10.0.0.1\n";
+        run("ip", &["-batch", "-"], setup).await.unwrap();
+        // 0 has this node's address, 1 is on its link, 2 is behind a router, and 3 has no route.
+        for (is_own_behind_nat, is_behind_nat, expected) in [
+            (false, false, "0123"),
+            (true, false, "1"),
+            (false, true, "1"),
+        ] {
+            let mut nodes = peers(&[0, 1, 2, 3]);
+            for peer in nodes.values_mut() {
+                peer.advertised = Some(Advertised {
+                    backend: "auto".into(),
+                    mtu: 1_450,
+                    is_behind_nat,
+                });
+            }
+            let own_ip = peer(0).ips[0];
+            remove_peers_across_nat(own_ip, is_own_behind_nat, &mut nodes, &mut BTreeSet::new())
+                .await
+                .unwrap();
+            assert_eq!(String::from_iter(nodes.into_keys()), expected);
+        }
     }
 
     /// Sets up two nodes and a router, each in a network namespace that is destroyed with the test.

@@ -156,6 +156,7 @@ pub(super) async fn advertise(
     let wanted = provider.routed_mtu().map(|mtu| Advertised {
         backend: config.network.effective_backend().to_string(),
         mtu,
+        is_behind_nat: config.network.is_behind_nat,
     });
     if wanted.as_ref() == current {
         return Ok(());

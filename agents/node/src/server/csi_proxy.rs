@@ -8,7 +8,6 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kontiki_client::csi::DRIVER_HEADER;
-use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tonic::Status;
 use tonic::body::Body;
@@ -16,13 +15,14 @@ use tower::ServiceExt as _;
 
 use super::authz::Caller;
 use super::shared::ServerState;
+use super::tls::Stream;
 use crate::volumes::Driver;
 
 /// Serves one HTTP/2 connection.
 pub(super) async fn serve_connection(
     server: Arc<ServerState>,
     caller: Arc<Caller>,
-    tls: kontiki_proto::revocation::RevocableStream<TlsStream<TcpStream>>,
+    tls: kontiki_proto::revocation::RevocableStream<TlsStream<Stream>>,
 ) {
     let service = hyper::service::service_fn(move |request| {
         let server = Arc::clone(&server);

@@ -628,6 +628,8 @@ async fn settings_reach_the_node_object_and_configz() {
             labels: [("disk".to_owned(), "ssd".to_owned())].into(),
             taints: vec![serde_json::from_value(taint.clone()).unwrap()],
             provider_id: Some("cloud://1".into()),
+            external_ips: vec![[203, 0, 113, 7].into()],
+            has_external_cloud_provider: false,
         };
     })
     .await;
@@ -639,6 +641,10 @@ async fn settings_reach_the_node_object_and_configz() {
         json!({"providerID": "cloud://1", "taints": [taint]})
     );
     assert_eq!(node["status"]["allocatable"]["pods"], "7");
+    assert_eq!(
+        node["status"]["addresses"][1],
+        json!({"type": "ExternalIP", "address": "203.0.113.7"})
+    );
     let configz: serde_json::Value =
         serde_json::from_str(&fixture.get_as(SERVER, "/configz").await.2).unwrap();
     assert_eq!(configz["kubeletconfig"]["maxPods"], 7);

@@ -8,15 +8,21 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::authz::Caller;
 
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+/// A TCP connection, or a stream of a tunnel.
+pub(super) type Stream = Box<dyn Duplex>;
+
 /// Accepts clients without a certificate, and clients with one from the servers' CA or from the CA
 /// that issued the node's own certificate. In an installed cluster, the latter also signs CSRs.
-#[derive(Clone)]
 pub(super) struct Acceptor {
     acceptor: TlsAcceptor,
     server_ca: Arc<dyn ClientCertVerifier>,
@@ -65,8 +71,8 @@ impl Acceptor {
     /// Performs the handshake, and identifies the client by its certificate.
     pub(super) async fn accept(
         &self,
-        stream: TcpStream,
-    ) -> std::io::Result<(TlsStream<TcpStream>, Caller)> {
+        stream: Stream,
+    ) -> std::io::Result<(TlsStream<Stream>, Caller)> {
         let tls = self.acceptor.accept(stream).await?;
         let caller = match tls.get_ref().1.peer_certificates() {
             Some([leaf, intermediates @ ..]) => {

@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::NodeSpec;
+use k8s_openapi::api::core::v1::{NodeSpec, Taint};
 use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_base::local_storage;
 use kontiki_model::attachment;
+use kontiki_model::cloud_provider::{PROVIDED_NODE_IP_ANNOTATION, UNINITIALIZED_TAINT};
 use kontiki_model::resources::{Resources, format_amount};
 use kontiki_proto::node as pb;
+use kontiki_proto::tunnel;
 use serde_json::{Value, json};
 
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, Registration};
+use crate::context::TunnelState;
 use crate::eviction::policy::{PressureCondition, Signal};
 use crate::pod_spec::resources::{PodLimits, cpu_shares};
 use crate::runtime::{Readiness, RuntimeError, RuntimeFeatures, wire};
@@ -27,6 +30,15 @@ const DEFAULT_MAX_PODS: u32 = 110;
 const HOLLOW_CPU_MILLI: i64 = 8_000;
 const HOLLOW_MEMORY_BYTES: i64 = 32 << 30;
 const HOLLOW_DISK_BYTES: i64 = 100 << 30;
+
+/// The files that may hold the system UUID, in cAdvisor's order: DMI, the device tree of a POWER
+/// host and of its guests, and the fallback for machines with neither.
+const SYSTEM_UUID_FILES: [&str; 4] = [
+    "sys/class/dmi/id/product_uuid",
+    "proc/device-tree/system-id",
+    "proc/device-tree/vm,uuid",
+    "etc/machine-id",
+];
 
 /// The host's capacity and system information.
 #[derive(Clone, Debug, Default)]
@@ -44,6 +56,7 @@ pub struct MachineInfo {
     kernel: String,
     os_image: String,
     machine_id: String,
+    system_uuid: String,
     boot_id: String,
 }
 
@@ -71,6 +84,7 @@ impl MachineInfo {
                 disk_bytes: HOLLOW_DISK_BYTES,
                 kernel,
                 os_image,
+                system_uuid: machine_id.clone(),
                 machine_id,
                 ..Self::default()
             };
@@ -82,6 +96,7 @@ impl MachineInfo {
             kernel: read_file("/proc/sys/kernel/osrelease"),
             os_image: parse_os_image(&read_file("/etc/os-release")),
             machine_id: read_file("/etc/machine-id"),
+            system_uuid: read_system_uuid(Path::new("/")),
             boot_id: read_file("/proc/sys/kernel/random/boot_id"),
             ..Self::default()
         };
@@ -201,6 +216,14 @@ fn read_huge_pages(dir: &Path) -> BTreeMap<i64, i64> {
     pages.collect()
 }
 
+/// Returns the UUID by which the hypervisor or the cloud provider knows the machine.
+fn read_system_uuid(root: &Path) -> String {
+    let read = |file: &str| std::fs::read_to_string(root.join(file)).ok();
+    let text = SYSTEM_UUID_FILES.into_iter().find_map(read);
+    let text = text.unwrap_or_default();
+    text.trim_end_matches('\0').trim().to_owned()
+}
+
 /// Counts the CPUs in a list such as `0-3,8`.
 fn count_cpus(list: &str) -> Option<usize> {
     let count = |range: &str| {
@@ -233,6 +256,9 @@ pub const PACKET_RULES_REFUSED: &str = "PacketRulesRefused";
 
 /// Node condition that is true while the pod network cannot be set up, or fails its probes.
 pub const POD_NETWORK_PROBLEM: &str = "PodNetworkProblem";
+
+/// The reason of the condition `TunnelUnavailable` while servers can reach the node.
+pub const TUNNEL_OPEN: &str = "TunnelOpen";
 
 /// Reason and message of each pressure condition, when it is false and when it is true.
 const PRESSURE_CONDITIONS: [(PressureCondition, [(&str, &str); 2]); 3] = [
@@ -279,11 +305,13 @@ pub struct NodeConditions {
     last_runtime_response: MonoTime,
     /// The pressure conditions that are true.
     pub pressure: BTreeSet<PressureCondition>,
-    /// Errors from applying nftables rules, keyed by the purpose of the rules.
     /// Whether the host is shutting down, which makes the node not ready.
     pub is_shutting_down: bool,
+    /// Errors from applying nftables rules, keyed by the purpose of the rules.
     pub rule_errors: BTreeMap<String, String>,
     pub network_problem: Option<String>,
+    /// `None` unless the node is behind NAT.
+    pub tunnel: Option<TunnelState>,
 }
 
 impl NodeConditions {
@@ -386,9 +414,26 @@ impl NodeConditions {
                 "no problem was found in the pod network",
             ),
         };
+        let tunnel = self.tunnel.as_ref().map(|state| {
+            let (is_unavailable, reason, message) = match state {
+                TunnelState::Open => (false, TUNNEL_OPEN, "a tunnel to a server is open"),
+                TunnelState::Connecting => {
+                    (false, "Connecting", "the agent is opening its tunnels")
+                }
+                TunnelState::Failed(message) => (true, "TunnelFailed", message.as_str()),
+            };
+            condition(
+                tunnel::UNAVAILABLE_CONDITION,
+                is_unavailable,
+                reason,
+                message,
+            )
+        });
         // `Ready` comes last, because scripts rely on that position.
         pressure
-            .chain([rules, network, condition("Ready", ready, &reason, &message)])
+            .chain([rules, network])
+            .chain(tunnel)
+            .chain([condition("Ready", ready, &reason, &message)])
             .collect()
     }
 
@@ -402,9 +447,27 @@ fn addresses(config: &NodeConfig) -> Value {
     let internal = config
         .node_ips()
         .map(|ip| json!({ "type": "InternalIP", "address": ip }));
+    let external = config.policy.registration.external_ips.iter();
     internal
+        .chain(external.map(|ip| json!({ "type": "ExternalIP", "address": ip })))
         .chain([json!({ "type": "Hostname", "address": config.name })])
         .collect()
+}
+
+/// Returns the taints that the Node gets when it is created.
+fn initial_taints(registration: &Registration) -> Vec<Taint> {
+    let mut taints = registration.taints.clone();
+    if registration.has_external_cloud_provider {
+        // A Node with the same taint twice is invalid.
+        taints.retain(|taint| taint.key != UNINITIALIZED_TAINT || taint.effect != "NoSchedule");
+        taints.push(Taint {
+            key: UNINITIALIZED_TAINT.into(),
+            value: Some("true".into()),
+            effect: "NoSchedule".into(),
+            time_added: None,
+        });
+    }
+    taints
 }
 
 fn architecture() -> &'static str {
@@ -448,11 +511,19 @@ pub fn build_node(
     } else {
         local_volumes_dir(&config.data_dir)
     };
-    let annotations = json!({
+    let mut annotations = json!({
         local_storage::DIRECTORY_ANNOTATION: volumes,
         attachment::MANAGED_ATTACH_ANNOTATION: "true",
         attachment::UPSTREAM_NAMES_ANNOTATION: "true",
     });
+    if config.network.is_behind_nat {
+        annotations[tunnel::NODE_ANNOTATION] = "true".into();
+    }
+    // Like k3s, this names a detected address too: the node's certificate and routes depend on it.
+    if registration.has_external_cloud_provider {
+        let ips = Vec::from_iter(config.node_ips().map(|ip| ip.to_string()));
+        annotations[PROVIDED_NODE_IP_ANNOTATION] = ips.join(",").into();
+    }
     let allocatable = machine.allocatable();
     let mut capacity = allocatable.clone();
     capacity.set("memory", machine.memory_bytes);
@@ -480,7 +551,7 @@ pub fn build_node(
         "addresses": addresses(config),
         "nodeInfo": {
             "machineID": machine.machine_id,
-            "systemUUID": machine.machine_id,
+            "systemUUID": machine.system_uuid,
             "bootID": machine.boot_id,
             "kernelVersion": machine.kernel,
             "osImage": machine.os_image,
@@ -497,7 +568,7 @@ pub fn build_node(
     }
     let metadata = json!({"name": config.name, "labels": labels, "annotations": annotations});
     let spec = NodeSpec {
-        taints: Some(registration.taints.clone()).filter(|taints| !taints.is_empty()),
+        taints: Some(initial_taints(registration)).filter(|taints| !taints.is_empty()),
         provider_id: registration.provider_id.clone(),
         ..NodeSpec::default()
     };
@@ -556,6 +627,24 @@ mod tests {
         );
         assert_eq!(parse_os_image(""), "Linux");
         assert_eq!(["0-3,8", ""].map(count_cpus), [Some(5), None]);
+    }
+
+    #[test]
+    fn system_uuid_comes_from_the_firmware_if_it_has_one() {
+        let root = tempfile::tempdir().unwrap();
+        assert_eq!(read_system_uuid(root.path()), "");
+        // Each file takes precedence over the ones before it.
+        for (file, content, expected) in [
+            ("etc/machine-id", "image\n", "image"),
+            ("proc/device-tree/vm,uuid", "guest\0", "guest"),
+            ("proc/device-tree/system-id", "IBM,02\0", "IBM,02"),
+            ("sys/class/dmi/id/product_uuid", "4c4c-44\n", "4c4c-44"),
+        ] {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, content).unwrap();
+            assert_eq!(read_system_uuid(root.path()), expected);
+        }
     }
 
     #[test]

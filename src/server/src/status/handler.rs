@@ -251,6 +251,7 @@ fn node_status(node: &core::Node) -> Node {
                 kontiki_node::PACKET_RULES_REFUSED,
                 kontiki_node::POD_NETWORK_PROBLEM,
                 kontiki_agents::session::DUPLICATE_AGENT,
+                kontiki_proto::tunnel::UNAVAILABLE_CONDITION,
             ]
             .contains(&kind)
     };

@@ -4,6 +4,7 @@
 pub(super) mod images;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -46,6 +47,17 @@ pub(super) struct KubeletArgs {
     /// ID of this machine at its cloud provider, for the node's spec.providerID
     #[arg(long, value_name = "ID", help_heading = heading::REGISTRATION)]
     provider_id: Option<String>,
+
+    /// With `external`, a new node is tainted until a cloud controller manager has initialized it,
+    /// and that controller sets the node's addresses
+    #[arg(long, value_name = "NAME", value_parser = parse_cloud_provider)]
+    #[arg(help_heading = heading::REGISTRATION)]
+    cloud_provider: Option<CloudProvider>,
+
+    /// Public IP addresses of this node, which its Node lists as ExternalIP
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_external_ip)]
+    #[arg(help_heading = heading::REGISTRATION)]
+    node_external_ip: Vec<IpAddr>,
 
     /// Maximum number of pods on this node
     #[arg(
@@ -130,6 +142,32 @@ pub(super) struct KubeletArgs {
     shutdown_grace_period_critical_pods: Duration,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CloudProvider {
+    None,
+    External,
+}
+
+fn parse_cloud_provider(text: &str) -> Result<CloudProvider> {
+    match text {
+        "" => Ok(CloudProvider::None),
+        "external" => Ok(CloudProvider::External),
+        _ => bail!(
+            "no cloud provider is built in: specify `external`, and run the provider's cloud \
+             controller manager"
+        ),
+    }
+}
+
+fn parse_external_ip(text: &str) -> Result<IpAddr> {
+    let ip: IpAddr = text.trim().parse()?;
+    ensure!(
+        !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast(),
+        "expected an address at which other machines can reach this node"
+    );
+    Ok(ip)
+}
+
 fn check_label(key: &str, value: &str) -> Result<()> {
     let errors = names::qualified_name(key);
     ensure!(
@@ -206,6 +244,16 @@ impl KubeletArgs {
                 "--register-with-taints has the taint {key}:{effect} twice"
             );
         }
+        let has_external_cloud_provider = self.cloud_provider == Some(CloudProvider::External);
+        ensure!(
+            !has_external_cloud_provider || self.node_external_ip.is_empty(),
+            "--node-external-ip cannot be used with --cloud-provider=external, because the cloud \
+             controller manager sets the node's addresses"
+        );
+        let mut seen = BTreeSet::new();
+        for ip in &self.node_external_ip {
+            ensure!(seen.insert(ip), "--node-external-ip has {ip} twice");
+        }
         let parallel_pulls = match (self.serialize_image_pulls, self.max_parallel_image_pulls) {
             (false, limit) => limit.unwrap_or(DEFAULT_PARALLEL_IMAGE_PULLS),
             (true, limit) => {
@@ -246,6 +294,8 @@ impl KubeletArgs {
                 labels: self.node_labels.into_iter().collect(),
                 taints: self.register_with_taints,
                 provider_id: self.provider_id.filter(|id| !id.is_empty()),
+                external_ips: self.node_external_ip,
+                has_external_cloud_provider,
             },
             max_pods: Some(self.max_pods),
             pod_max_pids: u32::try_from(self.pod_max_pids).ok().filter(|max| *max > 0),
@@ -311,6 +361,15 @@ mod tests {
     }
 
     #[test]
+    fn cloud_flags_are_parsed() {
+        let registration = |flags| policy(flags).unwrap().registration;
+        assert!(registration("--cloud-provider=external").has_external_cloud_provider);
+        assert!(!registration("--cloud-provider=").has_external_cloud_provider);
+        let ips = registration("--node-external-ip 192.0.2.1,2001:db8::1").external_ips;
+        assert_eq!(format!("{ips:?}"), "[192.0.2.1, 2001:db8::1]");
+    }
+
+    #[test]
     fn invalid_kubelet_flags_are_rejected() {
         for (flags, message) in [
             ("--node-labels a", "expected KEY=VALUE"),
@@ -337,6 +396,14 @@ mod tests {
             (
                 "--registries /nonexistent.yaml",
                 "invalid --registries: cannot read",
+            ),
+            ("--cloud-provider aws", "specify `external`"),
+            ("--node-external-ip example.com", "invalid IP address"),
+            ("--node-external-ip 0.0.0.0", "other machines can reach"),
+            ("--node-external-ip 192.0.2.1,192.0.2.1", "twice"),
+            (
+                "--node-external-ip 192.0.2.1 --cloud-provider external",
+                "cannot be used with",
             ),
             ("--max-pods=-1", "--max-pods"),
             ("--container-log-max-size 10MB", "positive size"),
