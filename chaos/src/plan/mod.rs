@@ -108,6 +108,10 @@ pub struct Topology {
     /// Number of nodes.
     #[schemars(range(min = 0, max = 50))]
     pub nodes: u8,
+    /// Whether the agents run with `--behind-nat`, and their port is closed. After the faults, every
+    /// server must reach every node. Real processes only.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub behind_nat: bool,
     /// The storage behind the servers' data directories. The simulation has its own disk model,
     /// which supports all disk faults.
     pub disk: Disk,
@@ -446,6 +450,7 @@ impl Default for Topology {
             witnesses: 0,
             floating_address: false,
             nodes: 2,
+            behind_nat: false,
             disk: Disk::Auto,
             runtime: None,
         }

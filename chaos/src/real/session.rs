@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use futures::future::OptionFuture;
 use kontiki_base::env::Env;
+use kontiki_client::rest;
 use kontiki_control::plural::counted;
 use kontiki_experiment::status::Run;
 use kontiki_local::launch::wait::retry;
@@ -547,7 +548,8 @@ async fn report_progress(
     }
 }
 
-/// Waits until every server is serving and the Deployment is available.
+/// Waits until every server is serving, the Deployment is available and the nodes behind NAT are
+/// reachable.
 async fn wait_for_convergence(
     injector: &Injector,
     run: &RunContext,
@@ -569,7 +571,25 @@ async fn wait_for_convergence(
         pods.wait_until_available(run.env.as_ref(), CONVERGENCE_TIMEOUT)
             .await?;
     }
+    if injector.cluster.has_nodes_behind_nat() {
+        wait_for_tunnels(&injector.cluster).await?;
+    }
     Ok(run.env.now_mono().since(start))
+}
+
+/// Waits until every server reaches the kubelet API of every node.
+async fn wait_for_tunnels(cluster: &LocalCluster) -> Result<()> {
+    for (server, client) in cluster.servers.iter().zip(cluster.rest_clients()?) {
+        for node in &cluster.nodes {
+            let path = format!("/api/v1/nodes/{}/proxy/healthz", node.name);
+            let request = rest::Request::get(path);
+            let check = |_| client.send(&request, CONVERGENCE_TIMEOUT / 4);
+            retry(CONVERGENCE_TIMEOUT, Duration::from_millis(100), check)
+                .await
+                .with_context(|| format!("{} cannot reach {}", server.name, node.name))?;
+        }
+    }
+    Ok(())
 }
 
 /// Records which containers the nodes ran.

@@ -447,6 +447,12 @@ impl LocalCluster {
             None => free_address()?,
         };
         let mut flags = agent_flags(&name, &self.scope.dir.join(&name), listen, &[listen.ip()]);
+        if plan.topology.behind_nat {
+            flags.push("--behind-nat".into());
+            let net = self.net.as_ref();
+            net.context("topology.behind-nat requires network namespaces")?
+                .close_permanently(&netns, AGENT_PORT)?;
+        }
         let mut real = None;
         if plan.has_real_containers() {
             let number = self.nodes.len() + 1;
@@ -511,6 +517,10 @@ impl LocalCluster {
     /// Returns the servers that are not witnesses. They have the same indexes as in `servers`.
     pub(crate) fn api_servers(&self) -> &[Server] {
         &self.servers[..self.topology.api_servers()]
+    }
+
+    pub(crate) fn has_nodes_behind_nat(&self) -> bool {
+        self.topology.behind_nat
     }
 
     /// Returns the hosts of all servers and nodes.

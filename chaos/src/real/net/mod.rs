@@ -198,6 +198,13 @@ impl Net {
         Ok(net)
     }
 
+    /// Drops all connections to a TCP port of a namespace for the rest of the run.
+    pub(crate) fn close_permanently(&self, netns: &str, port: u16) -> Result<(), ToolError> {
+        let ip = address(netns);
+        let rule = format!("add rule bridge chaos forward ip daddr {ip} tcp dport {port} drop\n");
+        self.nft_apply(&rule).map(drop)
+    }
+
     /// Returns the command prefix that runs a command in a namespace.
     pub(crate) fn nsenter_args(&self, name: &str) -> Vec<String> {
         vec![

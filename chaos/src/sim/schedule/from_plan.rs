@@ -247,6 +247,10 @@ fn reject_real_only_features(plan: &Plan) -> Result<(), PlanError> {
     if plan.topology.witnesses > 0 {
         return Err(PlanError::field("topology.witnesses", NO_WITNESSES));
     }
+    if plan.topology.behind_nat {
+        let reason = "the simulation has no kubelet API; use `kontiki chaos real`";
+        return Err(PlanError::field("topology.behind-nat", reason));
+    }
     let in_turn = plan.schedule.iter().position(|entry| entry.when.in_turn);
     let field = match in_turn {
         Some(index) => format!("schedule[{index}].when.in-turn"),
