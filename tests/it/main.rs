@@ -35,6 +35,7 @@ mod manual;
 mod memory;
 mod metrics_reference;
 mod migration;
+mod nat;
 mod networks;
 mod nodes;
 mod operator_search;

@@ -10,8 +10,7 @@ use kontiki_wait::blocking::eventually;
 
 use crate::containers::CriCluster;
 
-/// Deploys the webhook. Its pod uses the host's Python.
-const SETUP_SCRIPT: &str = r#"
+const CERTIFICATE_SCRIPT: &str = r#"
 openssl req -new -newkey rsa:2048 -nodes -keyout tls.key -subj /CN=system:node:hook/O=system:nodes -addext subjectAltName=DNS:hook.default.svc -out csr
 kubectl apply -f - <<END
 apiVersion: certificates.k8s.io/v1
@@ -21,6 +20,11 @@ spec: {request: $(base64 -w0 csr), signerName: kubernetes.io/kubelet-serving, us
 END
 kubectl certificate approve hook
 until [ -s tls.crt ]; do kubectl get csr hook -o jsonpath='{.status.certificate}' | base64 -d > tls.crt; done
+CA_FILE=pki/signer/ca.crt
+"#;
+
+/// Deploys the webhook with `tls.crt`, `tls.key` and `$CA_FILE`. Its pod uses the host's Python.
+pub(crate) const DEPLOY_SCRIPT: &str = r#"
 cat > hook.py <<END
 import http.server, json, ssl
 class Hook(http.server.BaseHTTPRequestHandler):
@@ -51,7 +55,7 @@ kind: ValidatingWebhookConfiguration
 metadata: {name: hook}
 webhooks:
 - name: hook.example.com
-  clientConfig: {service: {namespace: default, name: hook}, caBundle: $(base64 -w0 pki/signer/ca.crt)}
+  clientConfig: {service: {namespace: default, name: hook}, caBundle: $(base64 -w0 $CA_FILE)}
   rules: [{apiGroups: [""], apiVersions: [v1], operations: ["*"], resources: ["pods", "pods/status", "pods/binding"]}]
   sideEffects: None
   admissionReviewVersions: [v1]
@@ -84,7 +88,8 @@ fn webhook_validates_follows_failure_policy_and_does_not_block_its_own_pod() {
         .current_dir(cluster.0.file(""))
         .env("HOME", cluster.0.file(""))
         .env("KUBECONFIG", cluster.0.file("kubeconfig"));
-    run(shell.args(["-ec", SETUP_SCRIPT]), Duration::from_secs(120)).expect_ok();
+    let script = [CERTIFICATE_SCRIPT, DEPLOY_SCRIPT].concat();
+    run(shell.args(["-ec", &script]), Duration::from_secs(120)).expect_ok();
     let create = |name: &str| {
         cluster
             .0
