@@ -120,6 +120,15 @@ impl VitalsHandler for Reports {
         !self.cannot_lead.borrow().contains(&member)
     }
 
+    fn is_witness(&self, member: MemberId) -> bool {
+        let says_so = |vitals: &Vitals| {
+            let report = vitals.fitness.as_ref();
+            report.is_some_and(|report| report.member_id == member.get() && report.is_witness)
+        };
+        let peers = self.peers.borrow();
+        says_so(&self.local.borrow()) || peers.get(&member).is_some_and(|(_, v)| says_so(v))
+    }
+
     fn receive(&self, vitals: Vitals) {
         let Some(report) = &vitals.fitness else {
             return;

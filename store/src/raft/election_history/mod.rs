@@ -42,6 +42,12 @@ pub trait VitalsHandler: Send + Sync {
     fn can_lead(&self, _member: MemberId) -> bool {
         true
     }
+
+    /// Returns whether a member never leads for long. Unlike with [`Self::can_lead`], all members
+    /// agree on this.
+    fn is_witness(&self, _member: MemberId) -> bool {
+        false
+    }
 }
 
 /// The recorded election observations of one member.

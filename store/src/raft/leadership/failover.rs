@@ -22,6 +22,7 @@ use kontiki_base::net::{NetError, PeerRpc};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 
+use super::transfer::is_witness;
 use crate::raft::inner::Inner;
 use crate::raft::task::with_timeout;
 use crate::raft::types::{TypeConfig, Vote};
@@ -156,6 +157,7 @@ struct Survivor {
     /// Term and index of the voter's last log entry, by which Raft compares logs.
     last_log: Option<(u64, u64)>,
     vote: Vote,
+    is_witness: bool,
 }
 
 /// Queries a voter with a pre-vote, which has no side effects. Returns `None` if there is no
@@ -188,12 +190,13 @@ async fn query_survivor(
         id: voter,
         last_log,
         vote: response.vote,
+        is_witness: is_witness(inner, MemberId::new(voter)),
     })
 }
 
 /// Returns the member that must campaign after the leader of `dead_term` has died: the lowest ID
-/// among those with the most up-to-date log, which no voter can reject. All survivors pick the same
-/// member, because no log grows while there is no leader.
+/// among those with the most up-to-date log, which no voter can reject. A witness comes last. All
+/// survivors pick the same member, because no log grows while there is no leader.
 ///
 /// Returns `None` while a member with the most up-to-date log is the only candidate. Each vote must
 /// be on disk before it counts, and a second candidate would restart the election. On slow disks
@@ -215,7 +218,8 @@ fn pick_successor(dead_term: u64, survivors: &[Survivor]) -> Option<u64> {
     if is_electing {
         None
     } else {
-        eligible.first().copied()
+        let eligible = survivors.iter().filter(|s| eligible.contains(&s.id));
+        eligible.min_by_key(|s| (s.is_witness, s.id)).map(|s| s.id)
     }
 }
 
@@ -245,6 +249,7 @@ mod tests {
             id,
             last_log,
             vote: Vote::new(term, voted_for),
+            is_witness: false,
         };
         pick_successor(4, &survivors.iter().map(survivor).collect::<Vec<_>>())
     }

@@ -7,7 +7,8 @@
 //! especially on slow disks. A few heartbeats of jitter are enough to keep followers from
 //! campaigning simultaneously. After that jitter, a follower therefore requests a pre-vote. Every
 //! member that still hears from the leader rejects it, in which case nothing changes and the
-//! follower tries again. Once a member campaigns, the normal election timeout applies.
+//! follower tries again. Once a member campaigns, the normal election timeout applies. A witness
+//! keeps openraft's longer wait, so that a server wins if it can.
 //!
 //! **Reporting.** After a rejected pre-vote, a partitioned member still has its old leader. Clients
 //! must not rely on that: the member's state goes stale, and watches on it would stall for the
@@ -21,6 +22,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::error::Fatal;
 
+use super::transfer::is_witness;
 use crate::raft::inner::Inner;
 use crate::raft::types;
 
@@ -53,7 +55,8 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         };
         let timed_out = elapsed >= timeout;
         inner.set_lost_leader_term(timed_out.then_some(term));
-        if timed_out && !is_leader && inner.raft.trigger().elect(true).await.is_err() {
+        let campaigns = timed_out && !is_leader && !is_witness(&inner, inner.id);
+        if campaigns && inner.raft.trigger().elect(true).await.is_err() {
             return;
         }
         let jitter = heartbeat

@@ -131,5 +131,10 @@ pub(crate) fn can_lead(inner: &Inner, member: MemberId) -> bool {
     handler.is_none_or(|handler| handler.can_lead(member))
 }
 
+pub(super) fn is_witness(inner: &Inner, member: MemberId) -> bool {
+    let handler = inner.election_history.vitals.get();
+    handler.is_some_and(|handler| handler.is_witness(member))
+}
+
 /// How long the leader waits for other members to respond before it picks a transferee.
 const TRANSFEREE_PROBE_TIMEOUT: Duration = Duration::from_millis(300);

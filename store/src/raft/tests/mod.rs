@@ -4,6 +4,7 @@
 mod chaos;
 mod copies;
 mod disk_space;
+mod distance;
 mod election_history;
 mod health;
 mod reachability;

@@ -84,6 +84,8 @@ pub(super) struct NetworkState {
     /// The (from, to) pairs for which calls and streams that `from` begins are dropped.
     blocked_dials: BTreeSet<(MemberId, MemberId)>,
     max_delay_us: u64,
+    /// A member, and the additional delay of each message from or to it.
+    pub(super) distant: Option<(MemberId, Duration)>,
     rng: SplitMix64,
     /// The address that the last heartbeat was sent to, by (sender, receiver).
     pub(super) heartbeat_addrs: BTreeMap<(MemberId, MemberId), String>,
@@ -106,9 +108,11 @@ pub(super) struct MemNet {
 }
 
 impl NetworkState {
-    fn random_delay(&mut self) -> Duration {
+    fn random_delay(&mut self, ends: [MemberId; 2]) -> Duration {
         let max = self.max_delay_us;
+        let distant = self.distant.filter(|(id, _)| ends.contains(id));
         Duration::from_micros(self.rng.next_u53() % (max + 1))
+            + distant.map_or(Duration::ZERO, |(_, delay)| delay)
     }
 
     fn incarnation(&self, id: MemberId) -> u64 {
@@ -166,8 +170,8 @@ impl PeerNet for MemNet {
                 let mut state = network.lock();
                 *state.message_counts.entry(rpc).or_default() += 1;
                 (
-                    state.random_delay(),
-                    state.random_delay(),
+                    state.random_delay([local_id, to]),
+                    state.random_delay([local_id, to]),
                     state.handlers.get(&to).cloned(),
                 )
             };
@@ -227,7 +231,7 @@ impl PeerNet for MemNet {
                 (
                     state.handlers.get(&to).cloned(),
                     state.can_dial(local_id, to),
-                    state.random_delay(),
+                    state.random_delay([local_id, to]),
                 )
             };
             tokio::time::sleep(delay).await;
@@ -270,7 +274,7 @@ fn pipe(
     };
     tokio::spawn(async move {
         while let Some(message) = inbound.recv().await {
-            let delay = network.lock().random_delay();
+            let delay = network.lock().random_delay([from, to]);
             tokio::time::sleep(delay).await;
             if network.lock().should_stall(rpc) {
                 return std::future::pending().await;
@@ -396,6 +400,7 @@ impl SimCluster {
             blocked_dials: BTreeSet::new(),
             heartbeat_addrs: BTreeMap::new(),
             max_delay_us: 2_000,
+            distant: None,
             rng: SplitMix64(seed),
             message_counts: BTreeMap::new(),
             stream_bytes: BTreeMap::new(),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::Either;
 use futures::{Stream, StreamExt};
 use kontiki_base::ids::MemberId;
-use kontiki_base::net::PeerRpc;
+use kontiki_base::net::{NetError, PeerRpc};
 use openraft::RPCTypes;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
@@ -23,7 +23,9 @@ use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use parking_lot::Mutex;
 
+use super::heartbeat::Heartbeats;
 use super::network::{Network, RpcResult, decode_error, rpc_error};
 use super::{append_stream, snapshot};
 use crate::raft::peers::{RolledBackError, needs_report};
@@ -44,13 +46,13 @@ impl RaftNetworkFactory<C> for Network {
             network: self.clone(),
             to: MemberId::new(target),
             initial_address: node.address().to_owned(),
-            is_heartbeat: false,
+            heartbeats: None,
         }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> PeerClient {
         PeerClient {
-            is_heartbeat: true,
+            heartbeats: Some(Mutex::default()),
             ..self.new_client(target, node).await
         }
     }
@@ -62,7 +64,8 @@ pub(crate) struct PeerClient {
     to: MemberId,
     /// The member's address when this client was created.
     initial_address: String,
-    is_heartbeat: bool,
+    /// Set in the client that sends heartbeats. The mutex is never locked: it makes this `Sync`.
+    heartbeats: Option<Mutex<Heartbeats>>,
 }
 
 impl PeerClient {
@@ -89,7 +92,19 @@ impl PeerClient {
         parse: impl FnOnce(&mut Bytes) -> Option<T>,
     ) -> RpcResult<T> {
         let call = self.network.net.call(self.to, &self.address(), rpc, body);
-        match with_timeout(&*self.network.env, option.soft_ttl(), call).await {
+        let reply = with_timeout(&*self.network.env, option.soft_ttl(), call).await;
+        self.decode_reply(reply, action, option, parse)
+    }
+
+    /// `reply` is `None` after a timeout.
+    fn decode_reply<T>(
+        &self,
+        reply: Option<Result<Bytes, NetError>>,
+        action: RPCTypes,
+        option: &RPCOption,
+        parse: impl FnOnce(&mut Bytes) -> Option<T>,
+    ) -> RpcResult<T> {
+        match reply {
             Some(Ok(reply)) => wire::decode(reply, parse).map_err(decode_error),
             Some(Err(error)) => Err(rpc_error(&error)),
             None => {
@@ -184,8 +199,8 @@ impl NetStreamAppend<C> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            if self.is_heartbeat {
-                return Ok(self.append_unary(input, option));
+            if self.heartbeats.is_some() {
+                return Ok(self.send_heartbeat(input, option).await);
             }
             let opened = match self
                 .network
@@ -212,29 +227,34 @@ impl NetStreamAppend<C> for PeerClient {
 }
 
 impl PeerClient {
-    /// Sends each request as a unary call. Used for heartbeats, of which at most one is in flight.
-    fn append_unary<'s, S>(
-        &'s self,
-        input: S,
+    /// Sends a heartbeat as a unary call. openraft passes each one in a stream of its own.
+    async fn send_heartbeat<S>(
+        &mut self,
+        mut input: S,
         option: RPCOption,
-    ) -> BoxStream<'s, RpcResult<StreamAppendResult<C>>>
+    ) -> BoxStream<'static, RpcResult<StreamAppendResult<C>>>
     where
         S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
     {
-        Box::pin(input.then(move |request| {
-            let option = option.clone();
-            async move {
-                let body = wire::encode_append_request(request);
-                self.call(
-                    PeerRpc::Heartbeat,
-                    RPCTypes::AppendEntries,
-                    &option,
-                    body,
-                    wire::get_append_result,
-                )
-                .await
-            }
-        }))
+        let address = self.address();
+        let (Some(request), Some(heartbeats)) = (input.next().await, &mut self.heartbeats) else {
+            return Box::pin(futures::stream::empty());
+        };
+        let prev_log_id = request.prev_log_id;
+        let body = wire::encode_append_request(request);
+        let Network { net, env, .. } = &self.network;
+        let call = net.call(self.to, &address, PeerRpc::Heartbeat, body);
+        let reply = heartbeats
+            .get_mut()
+            .send(&**env, option.soft_ttl(), prev_log_id, call)
+            .await;
+        let result = self.decode_reply(
+            reply,
+            RPCTypes::AppendEntries,
+            &option,
+            wire::get_append_result,
+        );
+        Box::pin(futures::stream::iter([result]))
     }
 }
 
