@@ -177,6 +177,7 @@ mod tests {
             ("/registry/events/a/b", None),
             ("/registry/leases/a/b", None),
             ("/registry/tokenkeys/1", None),
+            (crate::storage::keys::CA_KEYS_KEY, None),
             ("/kontiki/servers/a", None),
         ] {
             assert_eq!(parse(key).as_deref(), expected, "{key}");

@@ -21,6 +21,7 @@ use crate::egress::tls::ClientIdentity;
 use crate::error::{ConfigError, StartError};
 use crate::faults::seeded::SeededFaults;
 use crate::filters::flow_control::controller::{FlowControlSettings, FlowController};
+use crate::storage::encryption::ca_keys::CaKeyCipher;
 use crate::storage::encryption::keyring::Keyring;
 use crate::storage::encryption::providers::KeyNames;
 
@@ -149,6 +150,11 @@ impl SecurityConfig {
     /// Returns the names of the current encryption keys.
     pub fn key_names(&self) -> KeyNames {
         self.keyring.key_names()
+    }
+
+    /// Returns the cipher for the CA keys, which follows reloads of the configuration.
+    pub fn ca_key_cipher(&self) -> CaKeyCipher {
+        CaKeyCipher(self.keyring.clone())
     }
 
     /// Allows anonymous requests to the paths with this prefix, regardless of the settings. Their

@@ -4,6 +4,9 @@
 /// digits.
 pub(crate) const SIGNING_KEYS_PREFIX: &str = "/registry/tokenkeys/";
 
+/// The CAs of an installed cluster with their private keys, if it encrypts those.
+pub(crate) const CA_KEYS_KEY: &str = "/registry/cakeys/current";
+
 /// The record of a write with an idempotency key is stored under this prefix, followed by a hash of
 /// the user and the key.
 pub(crate) const IDEMPOTENCY_PREFIX: &str = "/kontiki/idempotency/";

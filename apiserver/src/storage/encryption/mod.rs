@@ -7,8 +7,10 @@
 //! - `keyring`: holds the current providers and reloads the file.
 //! - `store`: a store wrapper that encrypts writes and decrypts reads.
 //! - `rotation`: polls the file and rewrites values that are encrypted with an old key.
+//! - `ca_keys`: encrypts the CA keys of an installed cluster.
 //! - `error`: why encryption or decryption failed.
 
+pub(crate) mod ca_keys;
 mod cbc;
 mod error;
 mod gcm;

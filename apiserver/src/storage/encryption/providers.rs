@@ -9,7 +9,7 @@ use super::error::EncryptionError;
 use super::kms::KmsProvider;
 use super::{gcm, secretbox};
 use crate::error::ConfigError;
-use crate::storage::keys::{REGISTRY_PREFIX, SIGNING_KEYS_PREFIX, encryption_key_of};
+use crate::storage::keys::{CA_KEYS_KEY, REGISTRY_PREFIX, SIGNING_KEYS_PREFIX, encryption_key_of};
 use crate::util::config_file;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -424,9 +424,11 @@ fn storage_prefixes(registry: &Registry, name: &str) -> Result<Vec<String>, Conf
         group.contains('.') && !registry.has_group(group) && name == name.to_lowercase();
     match (plural, group) {
         ("*", "*") => key_prefixes.push(REGISTRY_PREFIX.into()),
-        // Encrypt the token signing keys along with Secrets: they allow forging a token that can
-        // read every Secret.
-        ("*" | "secrets", "") => key_prefixes.push(SIGNING_KEYS_PREFIX.into()),
+        // Encrypt the token signing keys and the CA keys along with Secrets: they allow forging
+        // credentials that can read every Secret.
+        ("*" | "secrets", "") => {
+            key_prefixes.extend([SIGNING_KEYS_PREFIX.into(), CA_KEYS_KEY.into()])
+        }
         ("*", _) if may_be_custom => key_prefixes.push(format!("{REGISTRY_PREFIX}{group}/")),
         _ if may_be_custom => key_prefixes.push(format!("{REGISTRY_PREFIX}{group}/{plural}/")),
         _ => {}
