@@ -123,7 +123,7 @@ pub(crate) enum Command {
     /// Rotate the certificate authorities (CAs) of an installed cluster
     #[command(subcommand, alias = "authority")]
     Ca(CaCommand),
-    /// Plan a rolling upgrade of a cluster
+    /// Upgrade a cluster one machine at a time
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
     /// Print optional manifests for `kubectl apply -f -`

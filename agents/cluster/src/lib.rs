@@ -6,6 +6,7 @@
 //! - `cli`: the output formats that all commands share.
 //! - `host`: this machine's name, addresses and files.
 //! - `pki`: CAs, certificates and join tokens.
+//! - `release`: verifies a release, and replaces this machine's binary with it.
 //! - `client`: kubeconfigs, and clients of the Kubernetes API, the store and the Machines service.
 //! - `backup`: saves and restores snapshots of the store.
 //! - `config`: the flags of a server and an agent, and the file that holds them.
@@ -27,5 +28,6 @@ pub mod lifecycle;
 mod migrate;
 pub mod moment;
 pub mod pki;
+pub mod release;
 pub mod sandbox;
 pub mod store;

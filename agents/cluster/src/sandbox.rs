@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use kontiki_apiserver::{Imported, ObjectImporter, SERVICE_ALLOCATION_KEY};
+use kontiki_apiserver::{CaKeyCipher, Imported, ObjectImporter, SERVICE_ALLOCATION_KEY};
 use kontiki_base::format::FORMAT_KEY;
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_store::raft::node::InitialMember;
@@ -59,7 +59,7 @@ fn is_copied(key: &[u8]) -> bool {
     let is_server_address = key == b"/registry/services/endpoints/default/kubernetes"
         || slice_suffix.is_some_and(|suffix| matches!(suffix, [] | [b'-', b'0'..=b'9', ..]));
     has_prefix(&["/registry/", "/kontiki/history/", NETWORK_KEY, FORMAT_KEY])
-        && !has_prefix(&["/registry/tokenkeys/"])
+        && !has_prefix(&["/registry/tokenkeys/", CaKeyCipher::KEY])
         && !is_server_address
 }
 

@@ -1,12 +1,12 @@
 //! Background tasks and graceful shutdown of a server: registration as a member, certificate
-//! reloading, server discovery, revocation, CA rotation and scheduled backups.
+//! reloading, server discovery, revocation, CA rotation, upgrades and scheduled backups.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail, ensure};
 use futures::future::join_all;
 use kontiki_apiserver::{ApiConfig, ApiHandle, CheckFailure, SigningSettings, TlsConfig};
 use kontiki_client::ApiConfig as ClientConfig;
@@ -18,7 +18,8 @@ use kontiki_cluster::host::address::local_url;
 use kontiki_cluster::lifecycle::installed::InstalledServer;
 use kontiki_cluster::lifecycle::records::{Records, ServerRecord};
 use kontiki_cluster::lifecycle::service::{MachinesService, OwnFitness};
-use kontiki_cluster::lifecycle::{ca_rotation, membership, revocation};
+use kontiki_cluster::lifecycle::upgrade::MemberUpgrades;
+use kontiki_cluster::lifecycle::{ca_rotation, membership, revocation, witness_certs};
 use kontiki_cluster::pki::ca::CaKind;
 use kontiki_store::config::Pem;
 use kontiki_store::server::StoreHandle;
@@ -39,6 +40,7 @@ const DEFAULT_SHUTDOWN_DELAY_SECS: u16 = 3;
 pub(crate) struct ServerLifecycle<'a> {
     args: &'a ServerArgs,
     installed: Option<Arc<InstalledServer>>,
+    upgrades: Option<MemberUpgrades>,
     records: Records,
     pub(crate) backups: Option<Arc<ServerBackups>>,
     clients: watch::Sender<Arc<ClientConfig>>,
@@ -85,6 +87,8 @@ impl<'a> ServerLifecycle<'a> {
         if endpoints.is_empty() {
             endpoints.push(local_url("https", args.listen_api));
         }
+        let installed = installed.map(Arc::new);
+        let records = Records(store.service().clone());
         Ok(Self {
             args,
             node_ca: watch::Sender::new(
@@ -95,8 +99,11 @@ impl<'a> ServerLifecycle<'a> {
             ),
             store_cas,
             monitor,
-            installed: installed.map(Arc::new),
-            records: Records(store.service().clone()),
+            upgrades: installed
+                .clone()
+                .map(|installed| MemberUpgrades::new(installed, records.clone())),
+            installed,
+            records,
             backups,
             clients: watch::Sender::new(Arc::new(load_client_config(&args.tls, endpoints)?)),
             registered: AtomicBool::new(false),
@@ -146,6 +153,9 @@ impl<'a> ServerLifecycle<'a> {
         let Some(installed) = &self.installed else {
             return api;
         };
+        installed
+            .ca_key_cipher
+            .get_or_init(|| api.security.ca_key_cipher());
         revocation::apply(&self.records, installed).await;
         api.security.revoked_keys = installed.revoked_keys.clone();
         match installed.cas().front_proxy_identity() {
@@ -174,9 +184,31 @@ impl<'a> ServerLifecycle<'a> {
             api.extra_routes
                 .take()
                 .unwrap_or_default()
-                .merge(service.routes()),
+                .merge(service.routes())
+                .merge(
+                    self.upgrades
+                        .as_ref()
+                        .map(MemberUpgrades::routes)
+                        .unwrap_or_default(),
+                ),
         );
         api
+    }
+
+    /// Fails unless this server is ready and fit.
+    fn check_health(&self) -> Result<()> {
+        ensure!(
+            self.registered.load(Ordering::Relaxed),
+            "it has not registered with the cluster"
+        );
+        ensure!(
+            self.args.machine.witness || self.ready.load(Ordering::Relaxed),
+            "its API server is not ready"
+        );
+        if let Some(problem) = &self.monitor.verdict().borrow().unfit_reason {
+            bail!("it {}", problem.description);
+        }
+        Ok(())
     }
 
     /// Runs the background tasks forever. `api` is `None` on a witness.
@@ -199,8 +231,17 @@ impl<'a> ServerLifecycle<'a> {
                 join_all(installed.map(|installed| ca_rotation::run(&self.records, installed))),
             );
         };
+        let check_health = || self.check_health();
         tokio::join!(
             Box::pin(register_then_run),
+            join_all(
+                self.upgrades
+                    .iter()
+                    .map(|upgrades| Box::pin(upgrades.run(&check_health)))
+            ),
+            join_all(
+                installed.map(|installed| Box::pin(witness_certs::run(&self.records, installed)))
+            ),
             join_all(installed.map(InstalledServer::run_renewal)),
             join_all(installed.map(|installed| revocation::run(&self.records, installed))),
             join_all(installed.map(|installed| {

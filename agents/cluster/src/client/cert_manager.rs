@@ -12,21 +12,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
 use kontiki_client::ApiConfig;
+use kontiki_client::kube::KubeClient;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::machine::{CertifyRequest, Description};
 use kontiki_proto::revocation::RevokedKeys;
+use kontiki_registry::json::{list_at, str_at};
 use tokio::sync::watch;
 
 use super::known_epoch::{EpochFilter, KnownEpoch};
 use super::machines::{FailoverClient, server_urls};
+use super::updater::{self, Notice, Service};
 use crate::host::files::{create_private_dir, read_file, read_text, write_private};
 use crate::pki::ca_pin::CaPin;
 use crate::pki::certificate::{Certificate, SigningRequest, load_or_generate_key};
 use crate::pki::leaf::LeafCert;
 use crate::pki::token::{JoinToken, Role};
+use crate::release::checksums::OWN_VERSION;
 
 /// File with the servers' URLs, one per line.
 const SERVERS_FILE: &str = "servers";
@@ -208,11 +212,19 @@ impl CertManager {
     /// Updates the server list, and renews the certificate if it is due by the server's clock or
     /// the CAs have changed.
     pub async fn refresh(&self, client: &mut FailoverClient) -> Result<()> {
+        let cluster = self.describe(client).await?;
+        self.apply(client, &cluster).await
+    }
+
+    async fn describe(&self, client: &mut FailoverClient) -> Result<Description> {
         self.update_client(client)?;
-        let (_, cluster) = client.describe().await?;
+        Ok(client.describe().await?.1)
+    }
+
+    async fn apply(&self, client: &mut FailoverClient, cluster: &Description) -> Result<()> {
         // A server that is not ready may have a stale member list.
         if cluster.ready {
-            self.save_servers(&cluster)?;
+            self.save_servers(cluster)?;
             self.update_client(client)?;
         }
         if self.role == Role::Agent
@@ -282,21 +294,43 @@ impl CertManager {
         }
     }
 
-    /// Refreshes periodically, and publishes changes to the API clients of this process and to
-    /// `revoked_keys`. Returns only if it cannot start.
+    /// Runs in an agent. Refreshes periodically, publishes changes to the API clients of this process
+    /// and to `revoked_keys`, and takes the node's turn in an upgrade. Returns only if it cannot start.
     pub async fn run(
         &self,
         clients: &watch::Sender<Arc<ApiConfig>>,
         revoked_keys: &RevokedKeys,
     ) -> Result<()> {
+        let notice = watch::Sender::new(Notice {
+            is_own_turn: false,
+            epoch: KnownEpoch::read(&self.dir)?.number,
+        });
+        tokio::select! {
+            result = Box::pin(self.keep_refreshing(clients, revoked_keys, &notice)) => result,
+            never = Box::pin(updater::run(self, notice.subscribe())) => match never {},
+        }
+    }
+
+    async fn keep_refreshing(
+        &self,
+        clients: &watch::Sender<Arc<ApiConfig>>,
+        revoked_keys: &RevokedKeys,
+        notice: &watch::Sender<Notice>,
+    ) -> Result<()> {
         let mut client = self.client()?;
         let mut last_error = None;
+        let own_turn = updater::turn_hash(Self::SECTION, &self.name);
         loop {
-            let error_message = self
-                .refresh(&mut client)
-                .await
-                .err()
-                .map(|error| format!("{error:#}"));
+            let refresh = async {
+                let cluster = self.describe(&mut client).await?;
+                let current = Notice {
+                    is_own_turn: cluster.upgrade_turn == own_turn,
+                    epoch: cluster.epoch.as_ref().map_or(0, |epoch| epoch.number),
+                };
+                notice.send_if_modified(|last| std::mem::replace(last, current) != current);
+                self.apply(&mut client, &cluster).await
+            };
+            let error_message = refresh.await.err().map(|error| format!("{error:#}"));
             if let Some(error_message) = error_message
                 .as_ref()
                 .filter(|_| error_message != last_error)
@@ -310,6 +344,36 @@ impl CertManager {
             }
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }
+    }
+}
+
+impl Service for CertManager {
+    const SECTION: &'static str = "agent";
+
+    async fn machine_client(&self) -> Result<FailoverClient> {
+        let tls = LeafCert::API.client_tls(&self.dir)?;
+        let client = FailoverClient::with_ca(self.candidate_servers(), &tls)?;
+        Ok(client.with_epoch_filter(self.epoch_filter()?))
+    }
+
+    async fn check_health(&self) -> Result<()> {
+        let api = KubeClient::for_servers(self.servers(), &LeafCert::API.client_tls(&self.dir)?)?;
+        let node = api.get(&format!("/api/v1/nodes/{}", self.name)).await?;
+        // A Node stays Ready for a while after the earlier agent has stopped.
+        let version = str_at(&node, &["status", "nodeInfo", "kubeletVersion"]);
+        ensure!(
+            version.ends_with(&format!("-{OWN_VERSION}")),
+            "it has not updated its Node"
+        );
+        let mut conditions = list_at(&node, &["status", "conditions"]).iter();
+        let ready = conditions.find(|condition| condition["type"] == "Ready");
+        let ready = ready.context("its Node has no status")?;
+        ensure!(
+            ready["status"] == "True",
+            "its Node is not Ready: {}",
+            str_at(ready, &["message"])
+        );
+        Ok(())
     }
 }
 

@@ -33,6 +33,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for other calls. It is longer because a change waits for earlier changes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long one call that transfers a file goes on sending chunks. The last chunk has the rest of
+/// [`CALL_TIMEOUT`].
+pub(crate) const TRANSFER_BURST: Duration = Duration::from_secs(3);
 /// Time that a server has to report that it is ready before the next one is also queried.
 const HEDGE_DELAY: Duration = Duration::from_millis(150);
 /// Number of attempts, [`RETRY_DELAY`] apart, on servers that respond but cannot serve. This is
@@ -48,7 +51,7 @@ pub struct NotInstalled(anyhow::Error);
 /// A client for several servers. The server that responded most recently is tried first.
 #[derive(Clone)]
 pub struct FailoverClient {
-    servers: Vec<(String, MachinesClient<Channel>)>,
+    servers: Vec<(String, Channel)>,
     tls: ClientTlsConfig,
     verifier: Arc<dyn ServerCertVerifier>,
     /// Only the proxy applies: the server name is always [`SERVER_NAME`].
@@ -148,7 +151,7 @@ impl FailoverClient {
                 )?;
                 let channel =
                     endpoint.connect_with_connector_lazy(self.dial.connector(CONNECT_TIMEOUT));
-                next.servers.push((url, MachinesClient::new(channel)));
+                next.servers.push((url, channel));
             }
         }
         Ok(next)
@@ -163,11 +166,8 @@ impl FailoverClient {
     }
 
     /// Returns one server's description, unless its cluster was superseded.
-    async fn describe_server(
-        &self,
-        url: &str,
-        mut server: MachinesClient<Channel>,
-    ) -> Result<Description, Status> {
+    async fn describe_server(&self, url: &str, channel: Channel) -> Result<Description, Status> {
+        let mut server = MachinesClient::new(channel);
         let description = call_with_timeout(DESCRIBE_TIMEOUT, server.describe(Nothing {})).await?;
         let checked = self.epoch_filter.check(url, &description);
         checked.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -223,6 +223,15 @@ impl FailoverClient {
     pub async fn call<T>(
         &mut self,
         call: impl AsyncFn(MachinesClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T> {
+        self.call_channel(async |channel| call(MachinesClient::new(channel)).await)
+            .await
+    }
+
+    /// Like [`Self::call`], for another service of the same servers.
+    pub(crate) async fn call_channel<T>(
+        &mut self,
+        call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T> {
         let mut failures = Vec::new();
         for round in 0..MAX_ROUNDS {

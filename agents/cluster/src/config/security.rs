@@ -304,6 +304,11 @@ pub struct SecurityArgs {
     /// take effect without a restart
     #[arg(long, help_heading = ENCRYPTION_HEADING, value_name = "FILE")]
     pub(crate) encryption_provider_config: Option<PathBuf>,
+
+    /// Encrypt the CA keys in the store like Secrets, and give them to no witness. Applies to the
+    /// whole cluster, and cannot be undone. Installed servers only
+    #[arg(long, help_heading = ENCRYPTION_HEADING, requires = "encryption_provider_config")]
+    pub(crate) encrypt_ca_keys: bool,
 }
 
 fn parse_required_claim(text: &str) -> Result<(String, String)> {
@@ -334,6 +339,7 @@ pub(super) fn with_standalone_help(arg: Arg) -> Arg {
             .help("Admission plugins to turn off, such as ServiceAccount")
             .help_heading(ADMISSION_HEADING),
         "kubelet_insecure_tls"
+        | "encrypt_ca_keys"
         | "cluster_signing_cert_file"
         | "cluster_signing_key_file"
         | "cluster_signing_duration" => arg.hide(true),
@@ -358,6 +364,10 @@ impl SecurityArgs {
         ensure!(
             !self.kubelet_insecure_tls,
             "--kubelet-insecure-tls is not supported here: this server connects to no kubelet"
+        );
+        ensure!(
+            !self.encrypt_ca_keys,
+            "--encrypt-ca-keys is not supported here: this server has no CAs"
         );
         let mut settings = self.settings(None)?;
         settings.admission.disabled = self.hardening.disabled_default_plugins();
@@ -426,12 +436,26 @@ impl SecurityArgs {
 
     async fn open(&self, settings: SecuritySettings) -> Result<SecurityConfig> {
         self.hardening.check(&settings.admission)?;
-        Ok(SecurityConfig::open(settings).await?)
+        let config = SecurityConfig::open(settings).await?;
+        ensure!(
+            !self.encrypt_ca_keys || !config.ca_key_cipher().writes_plaintext(),
+            "--encrypt-ca-keys needs an --encryption-provider-config that encrypts secrets: make \
+             a key their first provider"
+        );
+        Ok(config)
+    }
+
+    /// Turns off the CSR signer, whose key a witness may not have.
+    pub(crate) fn disable_signer(&mut self) {
+        self.cluster_signing_cert_file = None;
+        self.cluster_signing_key_file = None;
     }
 
     /// Returns the data format that a server with these flags writes.
     pub fn required_format(&self) -> u32 {
-        if self.encryption_provider_config.is_some() {
+        if self.encrypt_ca_keys {
+            format::ENCRYPTED_CA_KEYS_FORMAT
+        } else if self.encryption_provider_config.is_some() {
             format::ENCRYPTION_FORMAT
         } else {
             format::INITIAL_FORMAT

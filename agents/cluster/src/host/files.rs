@@ -25,6 +25,13 @@ pub(crate) fn create_private_dir(dir: &Path) -> Result<()> {
     result.with_context(|| format!("cannot create {}", dir.display()))
 }
 
+pub(crate) fn remove_if_exists(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("cannot remove {}", path.display())),
+    }
+}
+
 /// Atomically writes a world-readable file.
 pub fn write_public(path: &Path, text: &str) -> Result<()> {
     write_atomic(path, text, 0o644).with_context(|| format!("cannot write {}", path.display()))

@@ -18,6 +18,9 @@ pub fn default_config_path() -> PathBuf {
 /// The store's subdirectory in a server's data directory.
 pub const STORE_DIR: &str = "store";
 
+/// Subdirectory of a server's data directory that holds the archives of an upgrade.
+pub(crate) const RELEASES_DIR: &str = "releases";
+
 /// Subdirectory of the data directory that holds keys and certificates.
 pub const PKI_DIR: &str = "pki";
 

@@ -39,6 +39,11 @@ pub(crate) struct InstallArgs {
     )]
     pub(crate) token: Option<String>,
 
+    /// Public key (PEM) whose releases `kontiki upgrade apply` may install on this machine. Can be
+    /// repeated. Replaces the keys that were given before
+    #[arg(long, value_name = "FILE")]
+    pub(crate) release_key: Vec<PathBuf>,
+
     /// Print the systemd unit instead of installing and starting it. Does not need root
     #[arg(long)]
     pub(crate) no_service: bool,

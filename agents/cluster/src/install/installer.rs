@@ -10,8 +10,10 @@ use super::args::{InstallArgs, MANAGED_FLAGS};
 use super::systemd::{self, systemctl};
 use crate::config::file::{ConfigFile, Settings};
 use crate::host::address::{hostname, server_url};
+use crate::host::files::{read_text, write_public};
 use crate::host::paths::{CONFIG_PATH, default_prefix};
 use crate::pki::token::JoinToken;
+use crate::release::keys::{KEYS_FILE, ReleaseKeys};
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A progress message is printed once per this many failed readiness checks.
@@ -34,6 +36,18 @@ pub(super) struct Installer<A> {
     /// The URL of `--join`.
     pub(super) join: Option<String>,
     pub(super) token: Option<JoinToken>,
+    /// The contents of the files of `--release-key`.
+    release_keys: String,
+}
+
+fn read_release_keys(files: &[PathBuf]) -> Result<String> {
+    let read = |file: &PathBuf| {
+        let pem = read_text(file)?;
+        ReleaseKeys::parse(&pem)
+            .with_context(|| format!("cannot use {} as --release-key", file.display()))?;
+        Ok(format!("{}\n", pem.trim()))
+    };
+    files.iter().map(read).collect()
 }
 
 impl<A> Installer<A> {
@@ -56,6 +70,7 @@ impl<A> Installer<A> {
         }
         let join = args.join.as_deref().map(server_url).transpose()?;
         let token = args.token.as_deref().map(str::parse).transpose()?;
+        let release_keys = read_release_keys(&args.release_key)?;
         let prefix = std::path::absolute(args.prefix.clone().unwrap_or_else(default_prefix))?;
         let file = ConfigFile::read_or_new(&prefix.join(CONFIG_PATH))?;
         let mut settings = file.section(section).cloned().unwrap_or_default();
@@ -91,6 +106,7 @@ impl<A> Installer<A> {
             is_reinstall,
             join,
             token,
+            release_keys,
         };
         installer.set_default("name", hostname()?);
         installer.set_default(
@@ -122,6 +138,11 @@ impl<A> Installer<A> {
     pub(super) fn save(&self) -> Result<()> {
         self.file.write(self.section, &self.settings)?;
         eprintln!("saved the settings in {}", self.file.path.display());
+        if !self.release_keys.is_empty() {
+            let path = self.file.path.with_file_name(KEYS_FILE);
+            write_public(&path, &self.release_keys)?;
+            eprintln!("saved the release keys in {}", path.display());
+        }
         Ok(())
     }
 
@@ -151,19 +172,9 @@ impl<A> Installer<A> {
         let unit_dir = self.under_prefix("etc/systemd/system");
         let path = format!("{unit_dir}/{name}");
         std::fs::create_dir_all(&unit_dir).with_context(|| format!("cannot create {unit_dir}"))?;
-        crate::host::files::write_public(path.as_ref(), &text)?;
+        write_public(path.as_ref(), &text)?;
         eprintln!("starting {name}");
-        // With a prefix other than `/`, the unit is outside systemd's search path and must be
-        // enabled by its path.
-        systemctl(&[
-            "enable",
-            if self.prefix.parent().is_none() {
-                &name
-            } else {
-                &path
-            },
-        ])?;
-        systemctl(&["daemon-reload"])?;
+        crate::host::systemctl::enable(&self.prefix, path.as_ref())?;
         systemctl(&["restart", &name])?;
         let mut last_error = anyhow!("no response");
         let wait_until_ready = async {

@@ -74,8 +74,16 @@ async fn ensure_alone(local_name: &str, members: Vec<MemberUrls>, tls: &ClientTl
     let probes = others.flat_map(|(name, urls)| {
         urls.iter().map(move |url| async move {
             let mut client = MaintenanceClient::new(connect(url, tls).ok()?);
-            let status = client.status(StatusRequest {}).await.ok()?.into_inner();
-            Some(format!("{name} (Raft index {})", status.raft_index))
+            match client.status(StatusRequest {}).await {
+                Ok(status) => Some(format!(
+                    "{name} (Raft index {})",
+                    status.get_ref().raft_index
+                )),
+                // A witness without the CA keys cannot renew its certificate while it is stopped.
+                Err(error) => format!("{error:?}")
+                    .contains("CertificateExpired")
+                    .then(|| format!("{name} (which rejects this machine's expired certificate)")),
+            }
         })
     });
     let running: Vec<String> = join_all(probes).await.into_iter().flatten().collect();
@@ -114,6 +122,8 @@ async fn check_running_server(args: &ServerArgs, tls: &ClientTls) -> Result<()> 
 /// Stops the server, and leaves its data directory with a snapshot in place of the store.
 pub(super) async fn prepare(installer: &mut Installer<ServerArgs>) -> Result<Recovery> {
     let mut args = installer.service_args()?;
+    // A witness may be given this flag only because it becomes a server.
+    args.security.encrypt_ca_keys = false;
     let data_dir = args.member.data_dir.clone();
     let store = data_dir.join(STORE_DIR);
     ensure!(
@@ -124,6 +134,11 @@ pub(super) async fn prepare(installer: &mut Installer<ServerArgs>) -> Result<Rec
     );
     let installed = InstalledServer::open(&mut args)?
         .context("the settings do not describe an installed server")?;
+    ensure!(
+        installed.cas().has_keys() || args.security.encryption_provider_config.is_some(),
+        "cannot recover: this witness has the CA keys only encrypted. Copy the servers' encryption \
+         configuration here, and add --encryption-provider-config FILE. Nothing was changed"
+    );
     let tls = LeafCert::STORE.client_tls(&installed.dir)?;
     check_running_server(&args, &tls).await?;
     if !installer.args.no_service {

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use kontiki_apiserver::{ObjectImporter, SERVICE_ALLOCATION_KEY};
+use kontiki_apiserver::{CaKeyCipher, ObjectImporter, SERVICE_ALLOCATION_KEY};
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_store::snapshot::entries::Entries;
 
@@ -89,19 +89,39 @@ impl Restore {
             flags.restore_pki.is_none(),
             "--restore-pki is only for a snapshot of kubeadm or k3s, and Kontiki wrote this one"
         );
-        if !installer
+        let is_key_lost = installer
             .args
             .ignore_preflight_errors
-            .contains(&Check::Encryption)
-        {
+            .contains(&Check::Encryption);
+        if !is_key_lost {
             check_decryptable(&source, &*installer.service_args()?).await?;
         }
         let cas = if let Some(json) = stored_cas {
-            report("the snapshot is from an installed cluster: its objects and CAs are kept");
-            // Replace the peer CA, so that members of the old cluster that come back are rejected.
-            CaSet::from_json(&json)
-                .context("cannot load the CAs from the snapshot")?
-                .with_regenerated(CaKind::Peer)?
+            let stored =
+                CaSet::from_json(&json).context("cannot load the CAs from the snapshot")?;
+            match decrypt_cas(&source, &stored, &*installer.service_args()?).await {
+                Ok(cas) => {
+                    report(
+                        "the snapshot is from an installed cluster: its objects and CAs are kept",
+                    );
+                    // Replace the peer CA, so that members of the old cluster that come back are
+                    // rejected.
+                    cas.with_regenerated(CaKind::Peer)?
+                }
+                Err(error) if is_key_lost => {
+                    report(&format!(
+                        "cannot decrypt the CA keys ({error:#}): creating new CAs. Nodes and users \
+                         must join with new tokens"
+                    ));
+                    stored.with_all_regenerated()?
+                }
+                Err(error) => {
+                    return Err(error.context(
+                        "cannot decrypt the CA keys. To create new CAs, add \
+                         --ignore-preflight-errors encryption",
+                    ));
+                }
+            }
         } else {
             report(
                 "the snapshot is not from an installed cluster: creating new CAs. Nodes and users \
@@ -157,6 +177,17 @@ impl Restore {
         eprintln!("restored {} keys", summary.keys);
         Ok(self.cas)
     }
+}
+
+/// Returns the snapshot's CAs with their private keys, which `stored` lacks if they are encrypted.
+async fn decrypt_cas(source: &RestoreSource, stored: &CaSet, args: &ServerArgs) -> Result<CaSet> {
+    if stored.has_keys() {
+        return Ok(stored.clone());
+    }
+    let encrypted = source.value(CaKeyCipher::KEY)?;
+    let encrypted = encrypted.context("the snapshot does not have them")?;
+    let cipher = CaKeyCipher::open(args.security.encryption_provider_config.clone())?;
+    CaSet::from_json(&cipher.decrypt(encrypted).await?)
 }
 
 /// Fails if the snapshot has objects that the server could not read. It would never become ready,

@@ -9,7 +9,7 @@ use kontiki_client::kubeconfig::set_context;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb::StatusRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use kontiki_proto::machine::{JoinRequest, Machine, Nothing};
+use kontiki_proto::machine::{JoinRequest, Machine, Nothing, WitnessCertificates};
 use serde_json::json;
 
 use super::args::{RestoreArgs, ServerInstallArgs};
@@ -33,6 +33,7 @@ use crate::host::files::{create_private_dir, write_private};
 use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
 use crate::lifecycle::installed::InstalledServer;
 use crate::lifecycle::supersession::Supersession;
+use crate::lifecycle::witness_certs::{self, WitnessKeys};
 use crate::pki::ca::{CaKind, CaSet};
 use crate::pki::ca_pin::CaPin;
 use crate::pki::certificate::unix_now;
@@ -58,7 +59,10 @@ pub async fn run(
     install.common.no_service |= install.restore_flags.dry_run;
     let mut installer = Installer::new("server", install.common, overrides, parser)?;
     // Check the files first: a join changes the cluster, and a restart would fail in a loop.
-    let args = server_args(&installer)?;
+    let mut args = installer.service_args()?;
+    // A witness that is recovered becomes a server, so it may have the flags of one.
+    args.security.encrypt_ca_keys &= !install.recover;
+    crate::lifecycle::installed::validate_args(&args)?;
     check_server_files(&args, &installer.file.path).await?;
     let flags = &install.restore_flags;
     if flags.dry_run {
@@ -124,11 +128,30 @@ pub async fn run(
     installer
         .start_service(async || check_server_ready(&args, &installed, pin).await)
         .await?;
+    print_ca_key_notes(&args, &installed.dir)?;
     if installer.join.is_none()
         && !has_store
         && args.member.initial_cluster_state == InitialClusterState::New
     {
         print_join_commands(&installer, &args, &installed)?;
+    }
+    Ok(())
+}
+
+/// Says what is left to do until a witness's disk is useless for signing certificates.
+fn print_ca_key_notes(args: &ServerArgs, dir: &Path) -> Result<()> {
+    let cas = CaSet::read(dir)?;
+    if cas.encrypted_from.is_some_and(|step| cas.step < step) {
+        eprintln!(
+            "note: earlier copies of the CA keys are not encrypted. To make them useless, run \
+             `kontiki ca rotate`"
+        );
+    }
+    if !cas.has_keys() && args.security.encryption_provider_config.is_some() {
+        eprintln!(
+            "warning: this witness can decrypt the CA keys with its --encryption-provider-config. \
+             Remove that setting and its file, and rotate the encryption key"
+        );
     }
     Ok(())
 }
@@ -144,6 +167,10 @@ async fn ensure_member(url: &str, installed: &InstalledServer, store: &Path) -> 
          data, leave out --join and --token",
         store.display()
     );
+    if !installed.cas().has_keys() {
+        let renewed = witness_certs::renew(installed, vec![url.to_owned()]).await;
+        return renewed.with_context(|| format!("cannot confirm that this is a member. {remedy}"));
+    }
     let mut client = FailoverClient::with_ca(
         [url.to_owned()],
         &LeafCert::ADMIN.client_tls(&installed.dir)?,
@@ -222,9 +249,13 @@ async fn bootstrap(
         "cluster-signing-key-file",
         dir.join(CaKind::Node.key_file()).display().to_string(),
     );
-    let cas = match installer.join.clone() {
-        Some(url) => join_cluster(installer, &args, url, peer, replace).await?,
-        None => create_cluster(installer, &args, peer, source, recovery).await?,
+    let witness_keys = WitnessKeys::generate()?;
+    let (cas, witness_certificates) = match installer.join.clone() {
+        Some(url) => join_cluster(installer, &args, url, peer, replace, &witness_keys).await?,
+        None => (
+            create_cluster(installer, &args, peer, source, recovery).await?,
+            None,
+        ),
     };
     cas.write(&dir)?;
     if let Some(predecessor) = &cas.predecessor {
@@ -234,6 +265,9 @@ async fn bootstrap(
     LeafCert::ALL
         .iter()
         .try_for_each(|leaf| leaf.discard_key(&dir))?;
+    if let Some(certificates) = &witness_certificates {
+        witness_keys.write(&dir, certificates)?;
+    }
     crate::client::network::save(&args.member.data_dir, &network)?;
     installer.file.write("server", &installer.settings)?;
     rollback.into_iter().for_each(Rollback::commit);
@@ -254,7 +288,8 @@ async fn join_cluster(
     url: String,
     peer: SocketAddr,
     replace: bool,
-) -> Result<CaSet> {
+    witness_keys: &WitnessKeys,
+) -> Result<(CaSet, Option<WitnessCertificates>)> {
     let token = installer
         .token
         .as_ref()
@@ -262,7 +297,11 @@ async fn join_cluster(
     eprintln!("joining {url} as {} at {}", args.member.name, peer.ip());
     create_private_dir(&args.member.data_dir)?;
     let keys = Box::pin(args.security.key_names()).await?;
+    // The witness asks for its other names as soon as it runs.
+    let witness = witness_keys.request(&args.member.name, vec![peer.ip().to_string()])?;
     let request = &JoinRequest {
+        format: kontiki_base::format::MAX_SUPPORTED_FORMAT,
+        witness: args.machine.witness.then_some(witness),
         token: token.to_string(),
         name: args.member.name.clone(),
         peer: peer.to_string(),
@@ -278,7 +317,8 @@ async fn join_cluster(
     installer.set("initial-cluster", response.members);
     installer.set("initial-cluster-token", response.cluster_token);
     installer.set("initial-cluster-state", "existing");
-    CaSet::from_json(response.authorities.as_bytes())
+    let cas = CaSet::from_json(response.authorities.as_bytes())?;
+    Ok((cas, response.certificates))
 }
 
 async fn create_cluster(

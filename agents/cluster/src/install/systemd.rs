@@ -3,21 +3,7 @@
 use std::path::Path;
 
 pub(super) use crate::host::systemctl::systemctl;
-
-/// Escapes `%` in a path, which systemd would read as the start of a specifier.
-fn escape_specifiers(path: &Path) -> String {
-    path.display().to_string().replace('%', "%%")
-}
-
-/// Escapes and quotes a path as one argument of `ExecStart`.
-fn quote_arg(path: &Path) -> String {
-    format!(
-        "\"{}\"",
-        escape_specifiers(path)
-            .replace('\\', "\\\\")
-            .replace('"', "\\\"")
-    )
-}
+use crate::host::systemctl::{escape_specifiers, quote_arg};
 
 /// Returns the unit file that runs `kontiki SECTION`.
 pub(super) fn render_unit(section: &str, binary: &Path, config: &Path) -> String {

@@ -12,6 +12,7 @@ use kontiki_proto::machine::Rotation;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use super::ca_store;
 use super::installed::InstalledServer;
 use super::membership::{self, unavailable};
 use super::records::{
@@ -41,7 +42,7 @@ pub async fn run(records: &Records, installed: &InstalledServer) {
                 membership::publish_record(records, installed, false).await?;
                 published = active_step;
             }
-            if records.0.raft_status().leader_term().is_some() {
+            if records.0.raft_status().leader_term().is_some() && installed.cas().has_keys() {
                 advance(
                     records,
                     installed,
@@ -64,18 +65,30 @@ pub async fn run(records: &Records, installed: &InstalledServer) {
     }
 }
 
-/// Adopts the CAs in the store if they are at a later step. Returns whether it did.
+/// Adopts the CAs in the store if they are at a later step, or have been encrypted since. Returns
+/// whether it did.
 async fn sync_cas(records: &Records, installed: &InstalledServer) -> Result<bool> {
+    let local = installed.cas();
+    let progress = |cas: &CaSet| (cas.step, cas.encrypted_from.is_some());
     let stored = records.list::<CaSet>(CAS_KEY).await?.pop();
-    let Some(newer) = stored.filter(|stored| stored.value.step > installed.cas().step) else {
+    let Some(newer) = stored.filter(|stored| progress(&stored.value) > progress(&local)) else {
+        let is_due = match local.encrypted_from {
+            Some(_) => local.has_keys() && ca_store::lacks_keys(records).await?,
+            None => installed.encrypts_ca_keys,
+        };
+        if is_due {
+            ca_store::publish(records, installed).await?;
+        }
         return Ok(false);
     };
-    let step = newer.value.step;
-    installed.adopt_cas(newer.value)?;
-    tracing::info!(step = step.0, phase = ?step.phase(), "adopted the CAs of a new rotation step");
+    let cas = ca_store::with_keys(records, installed, newer.value).await?;
+    let step = cas.step;
+    let has_keys = cas.has_keys();
+    installed.adopt_cas(cas)?;
+    tracing::info!(step = step.0, phase = ?step.phase(), has_keys, "adopted the CAs in the store");
     // A witness has only the store's ports, which read their files for each connection, so the step
-    // takes effect immediately.
-    if installed.api.is_none() {
+    // takes effect as soon as it has its certificates.
+    if installed.api.is_none() && has_keys {
         installed.active_step.send_replace(step);
     }
     Ok(true)
@@ -103,9 +116,8 @@ async fn advance(
     let nodes_pending =
         wait_for_nodes && step.phase() == RotationPhase::Signing && !status.nodes_behind.is_empty();
     if step.0 < status.goal && status.members_behind.is_empty() && !nodes_pending {
-        records
-            .put(CAS_KEY, &stored.value.next_step()?, stored.revision)
-            .await?;
+        let cas = ca_store::with_keys(records, installed, stored.value).await?;
+        ca_store::write(records, installed, &cas.next_step()?, stored.revision).await?;
     }
     Ok(())
 }

@@ -52,8 +52,8 @@ pub async fn wait_for_format(store: &Arc<Service>, needed: u32) -> Result<()> {
         if let Err(error) = raise_format(&records, needed).await {
             if attempts.is_multiple_of(ATTEMPTS_PER_LOG) {
                 tracing::warn!(
-                    "the API server is waiting for data format {needed}, which encryption at rest \
-                     requires: {error:#}"
+                    "the API server is waiting for data format {needed}, which its encryption \
+                     settings require: {error:#}"
                 );
             }
             sleep(POLL_INTERVAL).await;

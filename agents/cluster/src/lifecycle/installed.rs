@@ -3,22 +3,24 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_apiserver::CaKeyCipher;
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::revocation::RevokedKeys;
 use kontiki_store::config::{PeerTls, Pem, StoreConfig, TlsOptions};
 use tokio::sync::watch;
 
+use super::records::Records;
 use super::supersession::Supersession;
 use crate::client::network::load_saved;
 use crate::config::machine::MachineArgs;
 use crate::config::server::ServerArgs;
 use crate::host::address;
-use crate::host::files::{read_file, write_private};
+use crate::host::files::{read_file, remove_if_exists, write_private};
 use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
 use crate::pki::ca::CaSet;
 use crate::pki::certificate::{Certificate, format_time, load_or_generate_key, unix_now};
@@ -62,6 +64,12 @@ pub struct InstalledServer {
     pub network: watch::Sender<Option<ClusterNetwork>>,
     /// The settings that the certificates are issued for until then.
     presumed_network: ClusterNetwork,
+    /// Whether this server has `--encrypt-ca-keys`.
+    pub(super) encrypts_ca_keys: bool,
+    /// Set once a server has loaded its encryption keys, and never on a witness.
+    pub ca_key_cipher: OnceLock<CaKeyCipher>,
+    /// The value of `Description::upgrade_turn`.
+    pub(super) upgrade_turn: watch::Sender<bytes::Bytes>,
 }
 
 /// Rejects flags that contradict each other. Has no side effects.
@@ -103,6 +111,11 @@ fn reject_ineffective_flags(args: &ServerArgs) -> Result<()> {
         args.floating.api_address().is_none() || args.tls.installed && !witness,
         "floating-address can be set only on servers that were set up with `kontiki server \
          install`, and not on a witness"
+    );
+    ensure!(
+        !args.security.encrypt_ca_keys || args.tls.installed && !witness,
+        "encrypt-ca-keys can be set only on servers that were set up with `kontiki server \
+         install`. A witness needs no flag, and must not have the encryption keys"
     );
     if args.tls.installed {
         let has_no_server_lists = args.api_servers.is_empty() && args.api_endpoints.is_empty();
@@ -162,6 +175,11 @@ impl InstalledServer {
             args.member.data_dir.join(STORE_DIR).exists() || !dir.join(STARTED_MARKER).exists(),
             "the store's data is missing: {remedy}"
         );
+        ensure!(
+            cas.has_keys() || args.machine.witness,
+            "this witness has no CA keys, so it cannot become a server: keep the setting witness, \
+             or remove the machine and join it as a server"
+        );
         let presumed_network = args.network.resolve(load_saved(&args.member.data_dir)?)?;
         let ip = advertise_ip(args, presumed_network.primary_family())?;
         let listening = [args.listen_api.ip(), args.member.listen_client.ip(), ip]
@@ -203,7 +221,13 @@ impl InstalledServer {
             own_names,
             network: watch::Sender::default(),
             presumed_network,
+            encrypts_ca_keys: args.security.encrypt_ca_keys,
+            ca_key_cipher: OnceLock::new(),
+            upgrade_turn: watch::Sender::default(),
         };
+        if args.machine.witness {
+            args.security.disable_signer();
+        }
         installed.cas().write(&installed.dir)?;
         installed.renew_certificates()?;
         args.tls.ca = LeafCert::API.ca_file(&installed.dir);
@@ -220,6 +244,16 @@ impl InstalledServer {
 
     pub fn cas(&self) -> Arc<CaSet> {
         self.cas.borrow().clone()
+    }
+
+    /// Returns the URLs of all API servers, this one first. Works without a leader.
+    pub(super) async fn api_urls(&self, records: &Records) -> Result<Vec<String>> {
+        let servers = records.servers().await?;
+        let addresses = self
+            .api
+            .into_iter()
+            .chain(servers.iter().filter_map(|server| server.api));
+        Ok(addresses.map(|api| format!("https://{api}")).collect())
     }
 
     /// Saves `cas`, switches to them, and renews this server's certificates accordingly.
@@ -246,7 +280,7 @@ impl InstalledServer {
     }
 
     /// Returns the subject alternative names of this server's certificates, sorted.
-    fn sans(&self) -> Vec<String> {
+    pub(super) fn sans(&self) -> Vec<String> {
         let network = self.network.borrow();
         let names = server_names(network.as_ref().unwrap_or(&self.presumed_network));
         let mut sans: Vec<String> = names.chain(self.own_names.clone()).collect();
@@ -257,6 +291,10 @@ impl InstalledServer {
 
     fn renew_certificates(&self) -> Result<()> {
         let cas = self.cas();
+        if !cas.has_keys() {
+            // `witness_certs` renews the others.
+            return remove_if_exists(&LeafCert::ADMIN.files(&self.dir).cert);
+        }
         let sans = self.sans();
         for leaf in LeafCert::ALL {
             let (user, sans) = if leaf == LeafCert::ADMIN {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kontiki_base::Revision;
 use kontiki_base::ids::MemberId;
 use kontiki_base::kv::KvError;
 use kontiki_proto::machine::MoveRequest;
@@ -12,10 +11,9 @@ use kontiki_store::service::Service;
 use tonic::Status;
 
 use super::installed::InstalledServer;
-use super::records::{CAS_KEY, EPOCH_KEY, Records, SERVERS_PREFIX, ServerRecord, server_key};
+use super::records::{EPOCH_KEY, Records, SERVERS_PREFIX, ServerRecord, server_key};
 use super::revocation::retire_removed_servers;
 use crate::client::machines::FailoverClient;
-use crate::pki::ca::CaSet;
 use crate::pki::leaf::LeafCert;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -260,22 +258,7 @@ async fn register_installed(records: &Records, installed: &InstalledServer) -> R
             "updated this server's peer address in the membership"
         );
     }
-    // A restored cluster has a different peer CA than its snapshot, so overwrite the stored CAs. Do
-    // not overwrite CAs of a later rotation step: this server adopts those.
-    let local = installed.cas();
-    let stored = records.get::<CaSet>(CAS_KEY).await?;
-    if stored
-        .as_ref()
-        .is_none_or(|stored| stored.value.step <= local.step && stored.value != *local)
-    {
-        records
-            .put(
-                CAS_KEY,
-                &*local,
-                stored.map_or(Revision::ZERO, |stored| stored.revision),
-            )
-            .await?;
-    }
+    super::ca_store::publish(records, installed).await?;
     let epoch = installed.supersession.epoch.number;
     if epoch > 0 {
         records.put_if_changed(EPOCH_KEY, &epoch).await?;

@@ -3,6 +3,9 @@
 //!
 //! - `installed`: an installed server's files and its own certificates.
 //! - `records`: the machine records in the store.
+//! - `caller`: who has called a gRPC method.
+//! - `ca_store`: the CAs in the store, whose keys may be encrypted.
+//! - `witness_certs`: the certificates of a witness that has no CA keys.
 //! - `revocation`: revokes the keys of removed machines and logins.
 //! - `membership`: adds, promotes, moves and removes Raft members.
 //! - `ca_rotation`: replaces the CAs step by step.
@@ -10,10 +13,12 @@
 //! - `data_format`: enables a new data format once every member can read it.
 //! - `network`: stores the cluster's network settings, and serves them to agents.
 //! - `service`: the gRPC service `kontiki.machine.v1.Machines`.
-//! - `upgrade`: plans a rolling upgrade.
+//! - `upgrade`: plans and runs a rolling upgrade.
 //! - `uninstall`: `kontiki uninstall`, which removes a server and an agent from their machine.
 
 pub mod ca_rotation;
+mod ca_store;
+mod caller;
 pub mod data_format;
 pub mod installed;
 pub mod membership;
@@ -24,3 +29,4 @@ pub mod service;
 pub mod supersession;
 pub mod uninstall;
 pub mod upgrade;
+pub mod witness_certs;

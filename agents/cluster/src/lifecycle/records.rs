@@ -1,13 +1,14 @@
 //! The records of an installed cluster in the store: CAs, servers, node and login identities, and
 //! revoked tokens and keys.
 //!
-//! They are JSON values outside `/registry/`, so no RBAC role can reach them through the API, and
-//! every snapshot includes them.
+//! They are outside `/registry/`, so no RBAC role can reach them through the API, and every snapshot
+//! includes them. All but those of upgrades are JSON values.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kontiki_base::ids::MemberId;
 use kontiki_base::kv::{Compare, Consistency, DeleteReq, KvError, Op, PutReq, RangeReq, Txn};
 use kontiki_base::{KeyRange, Revision, limits};
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::pki::rotation_step::RotationStep;
 
-/// Key of the cluster's CAs, including their private keys.
+/// Key of the cluster's CAs, including their private keys unless those are encrypted.
 pub(crate) const CAS_KEY: &str = "/kontiki/authorities";
 /// Key of the cluster's network settings. Clusters that were started with flags have it too.
 pub(crate) const NETWORK_KEY: &str = "/kontiki/network";
@@ -35,6 +36,10 @@ pub(super) const NODES_PREFIX: &str = "/kontiki/holders/agent/";
 pub(super) const REVOKED_PREFIX: &str = "/kontiki/revoked/";
 /// Followed by a key ID. Each value is a [`RevokedKey`].
 pub(super) const REVOKED_KEYS_PREFIX: &str = "/kontiki/revoked-keys/";
+/// Followed by an epoch's number, so that a restored cluster does not continue an old upgrade.
+pub(super) const UPGRADES_PREFIX: &str = "/kontiki/upgrades/";
+/// See [`binary_key`].
+pub(super) const BINARIES_PREFIX: &str = "/kontiki/binaries/";
 
 /// The state that a member publishes about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,6 +115,11 @@ pub fn server_key(member: MemberId) -> String {
     format!("{SERVERS_PREFIX}{:016x}", member.get())
 }
 
+/// Returns the key of what a `server` or an `agent` has reported about its binary.
+pub(super) fn binary_key(section: &str, name: &str) -> String {
+    format!("{BINARIES_PREFIX}{section}/{name}")
+}
+
 /// A decoded record with its key and mod revision.
 pub struct Stored<T> {
     pub key: String,
@@ -117,26 +127,72 @@ pub struct Stored<T> {
     pub(super) revision: Revision,
 }
 
+impl Stored<Bytes> {
+    pub(super) fn decode<T, E: std::fmt::Display>(
+        &self,
+        decode: impl FnOnce(Bytes) -> Result<T, E>,
+    ) -> Result<Stored<T>, KvError> {
+        let key = self.key.clone();
+        let value = decode(self.value.clone());
+        Ok(Stored {
+            value: value.map_err(|error| KvError::Internal(format!("{key}: {error}")))?,
+            key,
+            revision: self.revision,
+        })
+    }
+}
+
 /// Typed access to the records through the local store member.
 #[derive(Clone)]
 pub struct Records(pub Arc<Service>);
 
 impl Records {
+    async fn read_bytes(&self, request: RangeReq) -> Result<Vec<Stored<Bytes>>, KvError> {
+        let records = self
+            .0
+            .range(request)
+            .await?
+            .kvs
+            .into_iter()
+            .map(|kv| Stored {
+                key: String::from_utf8_lossy(&kv.key).into_owned(),
+                value: kv.value,
+                revision: kv.mod_revision,
+            });
+        Ok(records.collect())
+    }
+
     async fn read<T: DeserializeOwned>(
         &self,
         request: RangeReq,
     ) -> Result<Vec<Stored<T>>, KvError> {
-        let records = self.0.range(request).await?.kvs.into_iter().map(|kv| {
-            let key = String::from_utf8_lossy(&kv.key).into_owned();
-            let value = serde_json::from_slice(&kv.value)
-                .map_err(|error| KvError::Internal(format!("{key}: {error}")))?;
-            Ok(Stored {
-                key,
-                value,
-                revision: kv.mod_revision,
-            })
-        });
-        records.collect()
+        let records = self.read_bytes(request).await?;
+        let parse = |json: Bytes| serde_json::from_slice(&json);
+        records.iter().map(|stored| stored.decode(parse)).collect()
+    }
+
+    pub(super) async fn get_bytes(
+        &self,
+        key: &str,
+        consistency: Consistency,
+    ) -> Result<Option<Stored<Bytes>>, KvError> {
+        let request = RangeReq {
+            consistency,
+            ..RangeReq::new(KeyRange::single(key.to_owned()))
+        };
+        Ok(self.read_bytes(request).await?.pop())
+    }
+
+    /// Like [`Self::list`], for values that are not JSON. They are sorted by key.
+    pub(super) async fn list_bytes(
+        &self,
+        prefix: &'static str,
+    ) -> Result<Vec<Stored<Bytes>>, KvError> {
+        self.read_bytes(RangeReq {
+            consistency: Consistency::Serializable,
+            ..RangeReq::new(KeyRange::prefix(prefix))
+        })
+        .await
     }
 
     pub(super) async fn get<T: DeserializeOwned>(
@@ -171,14 +227,28 @@ impl Records {
     ) -> Result<(), KvError> {
         let value =
             serde_json::to_vec(value).map_err(|error| KvError::Internal(error.to_string()))?;
-        let put = PutReq {
-            key: key.to_owned().into(),
-            value: value.into(),
-            ..PutReq::default()
+        self.put_bytes(key, value.into(), expected_revision, None)
+            .await
+    }
+
+    /// Like [`Self::put`]. `also` is another key and value to write in the same transaction.
+    pub(super) async fn put_bytes(
+        &self,
+        key: &str,
+        value: Bytes,
+        expected_revision: Revision,
+        also: Option<(&str, Bytes)>,
+    ) -> Result<(), KvError> {
+        let put = |(key, value): (&str, Bytes)| {
+            Op::Put(PutReq {
+                key: key.to_owned().into(),
+                value,
+                ..PutReq::default()
+            })
         };
         let txn = Txn {
             compare: vec![Compare::mod_equals(key.to_owned(), expected_revision)],
-            success: vec![Op::Put(put)],
+            success: [(key, value)].into_iter().chain(also).map(put).collect(),
             failure: Vec::new(),
         };
         let succeeded = self.0.txn(txn, None, limits::MAX_TXN_OPS).await?.succeeded;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kontiki_apiserver::Caller;
 use kontiki_base::Revision;
+use kontiki_base::format::ENCRYPTED_CA_KEYS_FORMAT;
 use kontiki_base::ids::MemberId;
 use kontiki_proto::machine::machines_server::{Machines, MachinesServer};
 use kontiki_proto::machine::{self as pb, Nothing};
@@ -15,17 +15,19 @@ use kontiki_proto::revocation::key_id;
 use rcgen::PublicKeyData as _;
 use tonic::{Request, Response, Status};
 
+use super::caller::{calling_machine, require_admin, user_name};
 use super::installed::InstalledServer;
 use super::membership::{self, unavailable};
 use super::records::{
-    IDENTITIES_PREFIX, IdentityRecord, REVOKED_KEYS_PREFIX, REVOKED_PREFIX, Records, RevokedKey,
-    SERVERS_PREFIX, ServerRecord, server_key,
+    CAS_KEY, IDENTITIES_PREFIX, IdentityRecord, REVOKED_KEYS_PREFIX, REVOKED_PREFIX, Records,
+    RevokedKey, SERVERS_PREFIX, ServerRecord, binary_key, server_key,
 };
+use super::witness_certs::VerifiedRequest;
 use super::{ca_rotation, revocation};
 use crate::config::machine::MAX_LIFETIME_SECS;
 use crate::config::settings;
 use crate::host::address::{host_port, validate_name};
-use crate::pki::ca::CaKind;
+use crate::pki::ca::{CaKind, CaSet};
 use crate::pki::certificate::{SigningRequest, unix_now};
 use crate::pki::epoch::Epoch;
 use crate::pki::profile::{MASTERS_GROUP, Subject};
@@ -61,17 +63,6 @@ fn internal(error: anyhow::Error) -> Status {
 
 fn parse_role(name: &str) -> Result<Role, Status> {
     Role::from_name(name).ok_or_else(|| invalid(format!("unknown role {name:?}")))
-}
-
-/// Returns the request's message if the caller is in `system:masters`.
-fn require_admin<T>(request: Request<T>) -> Result<T, Status> {
-    match request.extensions().get::<Caller>() {
-        Some(Caller(user)) if user.in_group(MASTERS_GROUP) => Ok(request.into_inner()),
-        _ => Err(Status::permission_denied(format!(
-            "permission denied: this requires a certificate in the group {MASTERS_GROUP}, such as \
-             one from `kontiki login` with an admin token"
-        ))),
-    }
 }
 
 /// Returns the groups of a login whose record has the groups `granted`.
@@ -167,6 +158,38 @@ impl MachinesService {
                 .concat()
                 .join("; ")
         )))
+    }
+
+    /// Returns the CAs as a joining member may have them. `format` is the newest that it reads.
+    async fn cas_for_joining(&self, format: u32, is_witness: bool) -> Result<CaSet, Status> {
+        let stored = self.records.get::<CaSet>(CAS_KEY).await;
+        let stored = stored
+            .map_err(unavailable)?
+            .and_then(|stored| stored.value.encrypted_from);
+        let cas = self.installed.cas();
+        let Some(encrypted_from) = cas.encrypted_from else {
+            return if stored.is_some() || self.installed.encrypts_ca_keys {
+                Err(Status::unavailable("the CA keys are just being encrypted"))
+            } else {
+                Ok(CaSet::clone(&cas))
+            };
+        };
+        let cipher = self.installed.ca_key_cipher.get();
+        let refusal = if format < ENCRYPTED_CA_KEYS_FORMAT {
+            "the cluster encrypts its CA keys, which this machine's version does not support: \
+             install the servers' version"
+        } else if !is_witness {
+            return Ok(CaSet::clone(&cas));
+        } else if cipher.is_none_or(|cipher| cipher.writes_plaintext()) {
+            "a witness could read the CA keys, because the servers no longer encrypt secrets: fix \
+             their --encryption-provider-config, and then run `kontiki ca rotate`"
+        } else if cas.step < encrypted_from {
+            "a witness would receive the CA keys with the store's log, which is older than \
+             --encrypt-ca-keys: run `kontiki ca rotate`, and create a new token"
+        } else {
+            return Ok(cas.for_store());
+        };
+        Err(Status::failed_precondition(refusal))
     }
 
     async fn authorize_token(&self, token: &str, role: Role) -> Result<JoinToken, Status> {
@@ -414,6 +437,7 @@ impl Machines for MachinesService {
             lifetime: self.installed.lifetime,
             authority: ca_bundle,
             revoked_keys: self.installed.revoked_keys_for_nodes.borrow().clone(),
+            upgrade_turn: self.installed.upgrade_turn.borrow().clone(),
             revocation_revision: *self.installed.revocation_revision.borrow(),
             network: self
                 .installed
@@ -431,18 +455,30 @@ impl Machines for MachinesService {
             peer,
             replace,
             settings,
+            format,
+            witness,
         } = request.into_inner();
         self.authorize_token(&token, Role::Server).await?;
         validate_name(&name).map_err(invalid)?;
         let peer: SocketAddr = peer.parse().map_err(invalid)?;
         let warnings = self.compare_settings(settings)?;
+        let cas = self.cas_for_joining(format, witness.is_some()).await?;
+        let mut certificates = None;
+        if let Some(witness) = witness.filter(|_| !cas.has_keys()) {
+            self.ensure_clock_is_right()?;
+            let request = VerifiedRequest::parse(witness).map_err(invalid)?;
+            certificates = Some(request.sign(&self.installed, &name).map_err(invalid)?);
+        }
         membership::add_learner(&self.records, &name, &format!("https://{peer}"), replace).await?;
         let members = membership::linearizable_members(&self.records.0)
             .await
             .map_err(unavailable)?;
+        // A rotation waits for the new member from now on, but may have taken a step before.
+        let cas = self.cas_for_joining(format, certificates.is_some()).await?;
         let started = members.iter().filter(|member| !member.name.is_empty());
         Ok(Response::new(pb::JoinResponse {
-            authorities: self.installed.cas().to_json().map_err(internal)?,
+            authorities: cas.to_json().map_err(internal)?,
+            certificates,
             members: started
                 .flat_map(|member| {
                     member
@@ -532,8 +568,35 @@ impl Machines for MachinesService {
         Ok(Response::new(Nothing {}))
     }
 
+    async fn certify_witness(
+        &self,
+        request: Request<pb::WitnessRequest>,
+    ) -> RpcResult<pb::WitnessCertificates> {
+        self.ensure_clock_is_right()?;
+        let request = VerifiedRequest::parse(request.into_inner()).map_err(invalid)?;
+        let name = request.find_member(&self.records).await.map_err(internal)?;
+        // This server's replica may be behind, so the witness tries the others too.
+        let name = name.ok_or_else(|| {
+            Status::unavailable(
+                "no witness has these keys: if they were lost or revoked, join again with --replace",
+            )
+        })?;
+        let certificates = request.sign(&self.installed, &name).map_err(invalid)?;
+        tracing::info!(name, "signed the certificates of a witness");
+        Ok(Response::new(certificates))
+    }
+
     async fn r#move(&self, request: Request<pb::MoveRequest>) -> RpcResult<Nothing> {
-        let pb::MoveRequest { member, peer_url } = require_admin(request)?;
+        let members = self.records.0.membership.members();
+        let is_own = calling_machine(&request).is_ok_and(|caller| {
+            let mut named = members.iter().filter(|member| member.name == caller.name);
+            caller.section == "server" && named.any(|m| m.id.get() == request.get_ref().member)
+        });
+        let pb::MoveRequest { member, peer_url } = if is_own {
+            request.into_inner()
+        } else {
+            require_admin(request)?
+        };
         let peer: SocketAddr = host_port(&peer_url).parse().map_err(invalid)?;
         membership::update_member(&self.records.0, MemberId::new(member), |entry| {
             entry.peer_urls = vec![format!("https://{peer}")]
@@ -548,10 +611,7 @@ impl Machines for MachinesService {
     }
 
     async fn remove(&self, request: Request<pb::RemoveRequest>) -> RpcResult<pb::ListResponse> {
-        let caller = request
-            .extensions()
-            .get::<Caller>()
-            .map(|Caller(user)| user.name.clone());
+        let caller = user_name(&request);
         let name = require_admin(request)?.name;
         let members = membership::linearizable_members(&self.records.0)
             .await
@@ -577,6 +637,10 @@ impl Machines for MachinesService {
         }
         for identity in machines.iter().filter(|machine| machine.member.is_none()) {
             self.remove_identity(&identity.role, &name).await?;
+        }
+        for section in ["server", "agent"] {
+            let deleted = self.records.delete(binary_key(section, &name));
+            deleted.await.map_err(unavailable)?;
         }
         tracing::info!(name, "removed a machine");
         let mut response = self.list_response(machines).await?;

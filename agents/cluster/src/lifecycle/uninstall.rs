@@ -16,6 +16,9 @@ use crate::client::network::load_saved;
 use crate::config::file::{ConfigFile, Settings};
 use crate::host::paths::{CONFIG_PATH, STORE_DIR, default_prefix};
 use crate::host::systemctl::systemctl;
+use crate::release::installation::Installation;
+use crate::release::keys::KEYS_FILE;
+use crate::release::trial;
 
 /// What Kontiki creates in a data directory. A trailing `*` matches any suffix. In a directory that
 /// the user chose, nothing else is removed.
@@ -24,6 +27,7 @@ const SERVER_FILES: &[&str] = &[
     "before-recovery-*",
     "network.json",
     "pki",
+    "releases",
     "restoring.db*",
     "store",
 ];
@@ -278,6 +282,7 @@ fn remove_settings(config: &Path, section: &str) -> Result<()> {
         return file.write(section, &Settings::new());
     }
     remove(&config.with_extension("yaml.before"))?;
+    remove(&config.with_file_name(KEYS_FILE))?;
     remove(config)
 }
 
@@ -307,6 +312,12 @@ pub async fn run(args: UninstallArgs) -> Result<()> {
     if !args.yes {
         confirm()?;
     }
+    // The supervisor of an unfinished upgrade would restart the services.
+    trial::clean_up(&Installation {
+        prefix: prefix.clone(),
+        binary: std::env::current_exe()
+            .context("cannot determine the path of the kontiki binary")?,
+    })?;
     let mut left = Vec::new();
     for service in &services {
         left.extend(service.uninstall().await?);

@@ -1,7 +1,7 @@
 //! The four CAs of an installed cluster, and their rotation.
 //!
 //! Every server has all CA keys, so it can sign its own certificates without contacting another
-//! machine.
+//! machine. So has a witness, unless the cluster encrypts the keys.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::certificate::random_bytes;
 use super::profile::{Subject, ca_params, leaf_params};
 use super::rotation_step::{RotationPhase, RotationStep};
-use crate::host::files::{create_private_dir, read_text, write_private};
+use crate::host::files::{create_private_dir, read_text, remove_if_exists, write_private};
 
 /// The file that holds the whole [`CaSet`].
 const STATE_FILE: &str = "authorities.json";
@@ -167,6 +167,14 @@ pub struct CaSet {
     /// Set in a cluster that was migrated from kubeadm or k3s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) predecessor: Option<Predecessor>,
+    /// Set if the store holds the keys only encrypted: the step from which on it has never held a
+    /// trusted key in plaintext.
+    #[serde(
+        default,
+        rename = "encryptedFrom",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub(crate) encrypted_from: Option<RotationStep>,
 }
 
 impl CaSet {
@@ -190,7 +198,42 @@ impl CaSet {
             ],
             bridges: Vec::new(),
             predecessor: None,
+            encrypted_from: None,
         })
+    }
+
+    /// Returns false for the result of [`Self::for_store`] in a cluster that encrypts its CA keys.
+    pub(crate) fn has_keys(&self) -> bool {
+        self.each.iter().any(|state| !state.signer.key.is_empty())
+    }
+
+    /// Returns what every member may read: no private key, if the cluster encrypts those.
+    pub(crate) fn for_store(&self) -> Self {
+        let mut cas = self.clone();
+        if cas.encrypted_from.is_some() {
+            let own = cas.each.iter_mut();
+            let own =
+                own.flat_map(|state| [&mut state.signer].into_iter().chain(&mut state.coming));
+            let front_proxy = cas
+                .predecessor
+                .iter_mut()
+                .flat_map(|old| &mut old.front_proxy);
+            own.chain(front_proxy.map(|proxy| &mut proxy.ca))
+                .for_each(|pair| pair.key.clear());
+        }
+        cas
+    }
+
+    /// Returns new CAs in place of these, whose keys are lost. They count as a later step, so that
+    /// they replace these in the store.
+    pub(crate) fn with_all_regenerated(mut self) -> Result<Self> {
+        self.step = self.step.final_step();
+        self.bridges.clear();
+        self.encrypted_from = None;
+        self.predecessor
+            .iter_mut()
+            .for_each(|old| old.front_proxy = None);
+        ALL_KINDS.into_iter().try_fold(self, Self::with_regenerated)
     }
 
     /// Returns the CAs of a migrated cluster. `client_ca` is the old CA of clients, if that is not
@@ -275,9 +318,11 @@ impl CaSet {
     /// Parses and validates the output of [`Self::to_json`].
     pub(crate) fn from_json(json: &[u8]) -> Result<Self> {
         let cas: Self = serde_json::from_slice(json).context("cannot parse the CAs")?;
-        ALL_KINDS
-            .into_iter()
-            .try_for_each(|ca| cas.issuer(ca).map(drop))?;
+        if cas.has_keys() || cas.encrypted_from.is_none() {
+            ALL_KINDS
+                .into_iter()
+                .try_for_each(|ca| cas.issuer(ca).map(drop))?;
+        }
         Ok(cas)
     }
 
@@ -303,7 +348,9 @@ impl CaSet {
             .into_iter()
             .chain(pem_files)
         {
-            if read_text(&dir.join(&name)).ok().as_ref() != Some(&contents) {
+            if contents.is_empty() {
+                remove_if_exists(&dir.join(name))?;
+            } else if read_text(&dir.join(&name)).ok().as_ref() != Some(&contents) {
                 write_private(&dir.join(name), &contents)?;
             }
         }
@@ -509,6 +556,51 @@ mod tests {
             .iter()
             .map(|cas| cas.front_proxy_identity().unwrap().is_some());
         assert!(in_use.eq([true, true, false, false]));
+    }
+
+    #[test]
+    fn witness_of_a_cluster_with_encrypted_keys_keeps_no_key() {
+        let old_ca = || CaKeyPair::generate(CaKind::Api, 7).unwrap();
+        let predecessor = Predecessor {
+            issuers: Vec::new(),
+            server_names: Vec::new(),
+            has_kubelets: false,
+            node_ports: None,
+            front_proxy: Some(FrontProxyCa {
+                ca: old_ca(),
+                user: "proxy".into(),
+            }),
+        };
+        let mut cas = CaSet::inherit(old_ca(), None, predecessor)
+            .unwrap()
+            .next_step()
+            .unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let has_key = || {
+            let mut files = dir.path().read_dir().unwrap();
+            files.any(|file| {
+                read_text(&file.unwrap().path())
+                    .unwrap()
+                    .contains("PRIVATE KEY")
+            })
+        };
+        cas.for_store().write(dir.path()).unwrap();
+        assert!(has_key());
+
+        cas.encrypted_from = Some(cas.step.end_of_next_rotation());
+        assert_eq!(
+            cas.encrypted_from,
+            Some(RotationStep(6)),
+            "the next CAs are exposed too"
+        );
+        cas.for_store().write(dir.path()).unwrap();
+        assert!(!has_key());
+        let read = CaSet::read(dir.path()).unwrap();
+        assert_eq!(
+            read.trust_bundle(CaKind::Peer),
+            cas.trust_bundle(CaKind::Peer)
+        );
+        assert!(read.with_all_regenerated().unwrap().next_step().is_ok());
     }
 
     #[test]

@@ -96,6 +96,8 @@ pub struct Certificate {
     pub groups: Vec<String>,
     pub names: BTreeSet<String>,
     pub expires: i64,
+    /// The `lifetime` with which a server has signed it: half of its validity period.
+    pub(crate) lifetime: i64,
 }
 
 impl Certificate {
@@ -126,10 +128,12 @@ impl Certificate {
             .filter_map(|group| group.as_str().ok())
             .map(str::to_owned)
             .collect();
+        let validity = parsed.validity();
         Some(Self {
+            lifetime: (validity.not_after.timestamp() - validity.not_before.timestamp()) / 2,
             groups,
             names,
-            expires: parsed.validity().not_after.timestamp(),
+            expires: validity.not_after.timestamp(),
         })
     }
 
@@ -150,6 +154,7 @@ mod tests {
             groups: Vec::new(),
             names: BTreeSet::new(),
             expires: 1_090,
+            lifetime: 90,
         };
         for (now, due) in [
             (1_000, false),

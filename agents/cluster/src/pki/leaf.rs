@@ -31,6 +31,8 @@ impl LeafCert {
 
     /// The certificates of a server.
     pub(crate) const ALL: [Self; 4] = [Self::API, Self::PEER, Self::STORE, Self::ADMIN];
+    /// The certificates of a witness that has no CA keys.
+    pub(crate) const WITNESS: [Self; 3] = [Self::API, Self::PEER, Self::STORE];
 
     /// Returns the ID of the key in `dir`. If there is no key, this generates one and deletes the
     /// certificate of the lost key.

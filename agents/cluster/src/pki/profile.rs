@@ -14,6 +14,10 @@ use rcgen::{
 
 /// The group that bypasses authorization.
 pub const MASTERS_GROUP: &str = "system:masters";
+/// The group of the witnesses that have no CA keys. No role is bound to it.
+pub(crate) const WITNESSES_GROUP: &str = "kontiki:witnesses";
+/// Followed by the name of such a witness.
+pub(crate) const WITNESS_USER_PREFIX: &str = "kontiki-witness:";
 
 /// Returns the subject alternative names of every API server: loopback, and the names and address
 /// of the `kubernetes` Service.

@@ -40,4 +40,12 @@ impl RotationStep {
     pub fn final_step(self) -> Self {
         Self(self.0 - self.0 % 3 + 3)
     }
+
+    /// Returns the first step at which no CA of this step is trusted any longer.
+    pub(crate) fn end_of_next_rotation(self) -> Self {
+        match self.phase() {
+            RotationPhase::Settled => self.final_step(),
+            RotationPhase::Introduced | RotationPhase::Signing => self.final_step().final_step(),
+        }
+    }
 }

@@ -5,8 +5,8 @@ use kontiki_base::format::{FORMAT_KEY, INITIAL_FORMAT};
 use kontiki_proto::machine::{ListResponse, Machine, Member};
 use kontiki_store::snapshot::fetch::RemoteStore;
 
-use super::data_format::ensure_readable;
-use super::membership::has_quorum_without;
+use crate::lifecycle::data_format::ensure_readable;
+use crate::lifecycle::membership::has_quorum_without;
 
 /// The parts of the printed steps that differ between installed clusters and those started with
 /// flags.
@@ -75,10 +75,12 @@ pub fn upgrade_order(cluster: &ListResponse) -> Vec<(&str, &Member)> {
     members
 }
 
-/// Returns the steps that upgrade all machines to `version`, or an error that lists what blocks the
-/// upgrade.
-pub fn plan(cluster: &ListResponse, version: &str, instructions: &Instructions) -> Result<String> {
-    ensure_readable(cluster.format)?;
+/// Fails with a list of what blocks an upgrade of the members to `version`.
+pub(super) fn check_members(
+    cluster: &ListResponse,
+    version: &str,
+    instructions: &Instructions,
+) -> Result<()> {
     let members = upgrade_order(cluster);
     let mut blockers = Vec::new();
     if !members.iter().any(|(_, member)| member.leads) {
@@ -114,14 +116,23 @@ pub fn plan(cluster: &ListResponse, version: &str, instructions: &Instructions) 
         "the cluster is not ready for an upgrade:\n  {}",
         blockers.join("\n  ")
     );
+    Ok(())
+}
+
+pub(super) fn outage_warning(voters: usize) -> Option<&'static str> {
+    (!has_quorum_without(voters, voters - 1, true)).then_some(
+        "With fewer than 3 voters, the API is unavailable during each restart. Pods keep running.",
+    )
+}
+
+/// Returns the steps that upgrade all machines to `version`, or an error that lists what blocks the
+/// upgrade.
+pub fn plan(cluster: &ListResponse, version: &str, instructions: &Instructions) -> Result<String> {
+    ensure_readable(cluster.format)?;
+    check_members(cluster, version, instructions)?;
+    let members = upgrade_order(cluster);
     let mut lines = vec![format!("The cluster is ready for an upgrade to {version}.")];
-    if !has_quorum_without(members.len(), members.len() - 1, true) {
-        lines.push(
-            "With fewer than 3 voters, the API is unavailable during each restart. Pods \
-                    keep running."
-                .into(),
-        );
-    }
+    lines.extend(outage_warning(members.len()).map(str::to_owned));
     lines.push(format!(
         "Save a snapshot. Then, on each server in this order, replace the binary and {}:",
         instructions.server

@@ -1,0 +1,127 @@
+//! The latest upgrade, and the binary of each machine. The store holds them as protobuf messages.
+
+use kontiki_base::Revision;
+use kontiki_base::kv::{Consistency, KvError};
+use kontiki_proto::machine::turn::Phase;
+use kontiki_proto::machine::upgrade::State;
+use kontiki_proto::machine::{Binary, MachineBinary, Turn, Upgrade};
+use prost::Message as _;
+
+use crate::lifecycle::installed::InstalledServer;
+use crate::lifecycle::membership::linearizable_members;
+use crate::lifecycle::records::{
+    BINARIES_PREFIX, IdentityRecord, NODES_PREFIX, Records, SERVERS_PREFIX, ServerRecord, Stored,
+    UPGRADES_PREFIX, binary_key, server_key,
+};
+
+/// Returns the section of `config.yaml` that a machine with this role runs.
+pub(super) fn section_of(role: &str) -> &'static str {
+    if role == "agent" { "agent" } else { "server" }
+}
+
+pub(super) fn is_active(upgrade: &Upgrade) -> bool {
+    matches!(upgrade.state(), State::Uploading | State::Running)
+}
+
+/// Returns the turn of the machine that has work to do.
+pub(super) fn open_turn(upgrade: &Upgrade) -> Option<&Turn> {
+    let turn = upgrade.turn.as_ref();
+    turn.filter(|turn| upgrade.state() == State::Running && turn.phase() != Phase::Succeeded)
+}
+
+pub(super) fn stop(upgrade: &mut Upgrade, error: String) {
+    upgrade.set_state(State::Stopped);
+    upgrade.error = error;
+}
+
+/// The record of the latest upgrade.
+#[derive(Clone)]
+pub(super) struct UpgradeRecord {
+    pub(super) records: Records,
+    key: String,
+}
+
+impl UpgradeRecord {
+    pub(super) fn new(records: Records, installed: &InstalledServer) -> Self {
+        let epoch = installed.supersession.epoch.number;
+        Self {
+            records,
+            key: format!("{UPGRADES_PREFIX}{epoch}"),
+        }
+    }
+
+    pub(super) async fn read(
+        &self,
+        consistency: Consistency,
+    ) -> Result<Option<Stored<Upgrade>>, KvError> {
+        let stored = self.records.get_bytes(&self.key, consistency).await?;
+        stored
+            .map(|stored| stored.decode(Upgrade::decode))
+            .transpose()
+    }
+
+    /// Fails if the record has changed since `revision`.
+    pub(super) async fn write(&self, upgrade: &Upgrade, revision: Revision) -> Result<(), KvError> {
+        let value = upgrade.encode_to_vec().into();
+        self.records
+            .put_bytes(&self.key, value, revision, None)
+            .await
+    }
+
+    pub(super) async fn write_binary(&self, key: &str, binary: &Binary) -> Result<(), KvError> {
+        let value = binary.encode_to_vec();
+        match self
+            .records
+            .get_bytes(key, Consistency::Linearizable)
+            .await?
+        {
+            Some(stored) if stored.value == value => Ok(()),
+            stored => {
+                let revision = stored.map_or(Revision::ZERO, |stored| stored.revision);
+                self.records
+                    .put_bytes(key, value.into(), revision, None)
+                    .await
+            }
+        }
+    }
+
+    /// Lists the members and the nodes.
+    pub(super) async fn machines(&self) -> Result<Vec<MachineBinary>, KvError> {
+        let records = &self.records;
+        let members = linearizable_members(&records.0).await?;
+        let servers = records.list::<ServerRecord>(SERVERS_PREFIX).await?;
+        let nodes = records.list::<IdentityRecord>(NODES_PREFIX).await?;
+        let binaries = records.list_bytes(BINARIES_PREFIX).await?;
+        let members = members.into_iter().map(|member| {
+            let mut servers = servers.iter();
+            let is_witness =
+                servers.any(|r| r.key == server_key(member.id) && r.value.api.is_none());
+            (if is_witness { "witness" } else { "server" }, member.name)
+        });
+        let nodes = nodes
+            .iter()
+            .map(|node| ("agent", node.key[NODES_PREFIX.len()..].to_owned()));
+        let with_binary = |(role, name): (&str, String)| {
+            let key = binary_key(section_of(role), &name);
+            let found = binaries
+                .binary_search_by(|stored| stored.key.cmp(&key))
+                .ok();
+            let binary = found.map(|index| binaries[index].decode(Binary::decode));
+            Ok(MachineBinary {
+                name,
+                role: role.into(),
+                binary: binary.transpose()?.map(|stored| stored.value),
+            })
+        };
+        members.chain(nodes).map(with_binary).collect()
+    }
+}
+
+/// Says why no other upgrade can start while this one is active.
+pub(super) fn describe_conflict(active: &Upgrade) -> String {
+    format!(
+        "{} has already started an upgrade to {}: see `kontiki upgrade status`, or stop it with \
+         `kontiki upgrade cancel`",
+        active.user, active.version
+    )
+}
