@@ -46,7 +46,7 @@ pub(crate) fn check_deployment(machine: &Machine, name: &str) {
 }
 
 /// Re-signs a certificate so that it has just expired, as if a week had passed.
-fn expire_certificate(signer: &Machine, ca_name: &str, cert: &str) {
+pub(crate) fn expire_certificate(signer: &Machine, ca_name: &str, cert: &str) {
     let ca_flags = format!("-CA {SERVER_PKI}/{ca_name}.crt -CAkey {SERVER_PKI}/{ca_name}.key");
     signer
         .run(&format!(

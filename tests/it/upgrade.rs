@@ -1,9 +1,13 @@
 //! Tests a rolling upgrade from an earlier version, and a rollback, one process at a time while
-//! clients write and watch, and while real containers run.
+//! clients write and watch, and while real containers run. The submodules test installed clusters.
 //!
 //! `KONTIKI_EARLIER=FILE cargo nextest run --run-ignored only upgrade:: --no-capture`
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod apply;
+mod site;
+mod witness;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -10,4 +10,5 @@ mod output;
 pub mod page;
 mod runner;
 
+pub use machine::{Machines, Outcome};
 pub use runner::run_page;

@@ -54,14 +54,14 @@ impl Drop for Shell {
     }
 }
 
-pub(crate) struct Outcome {
-    pub(crate) succeeded: bool,
+pub struct Outcome {
+    pub succeeded: bool,
     /// Standard output and standard error.
-    pub(crate) output: String,
+    pub output: String,
 }
 
 /// Machines on a network that has no route out. A machine starts with its first command.
-pub(crate) struct Machines {
+pub struct Machines {
     shells: BTreeMap<String, Shell>,
     /// Holds the network namespace of the bridge.
     switch: Shell,
@@ -72,7 +72,7 @@ pub(crate) struct Machines {
 }
 
 impl Machines {
-    pub(crate) fn new(binary: &Path) -> Result<Self> {
+    pub fn new(binary: &Path) -> Result<Self> {
         let mut command = Command::new("unshare");
         command.args(["--net", "sh", "-e"]);
         let mut switch = Shell::spawn(command)?;
@@ -101,7 +101,7 @@ impl Machines {
     }
 
     /// Runs a command in the shell of a machine, which keeps its variables and working directory.
-    pub(crate) fn run(&mut self, machine: &str, command: &str) -> Result<Outcome> {
+    pub fn run(&mut self, machine: &str, command: &str) -> Result<Outcome> {
         // A background process goes on writing to the file of the command that started it.
         self.commands_run += 1;
         let log = format!("{}.log", self.commands_run);

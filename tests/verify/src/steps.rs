@@ -138,7 +138,8 @@ const SLOW_CHECKS: &[Step] = &[
         BUILD,
         "cargo nextest run --locked --workspace --ignore-default-filter -E 'not default()'",
         "cargo nextest run --locked --workspace --run-ignored only -E 'not ( \
-         binary_id(kontiki-apiserver::memory) | test(/^(sim|upgrade|upstream_parity)::/) \
+         binary_id(kontiki-apiserver::memory) | test(/^(sim|upstream_parity)::/) \
+         | test(/^upgrade::[a-z_]+$/) \
          | test(scale_demo) | test(external_client_can_use_the_sockets))'",
     ]),
     step("scale-demo", &[
