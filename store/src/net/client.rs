@@ -19,11 +19,12 @@ use kontiki_base::net::{
 use parking_lot::Mutex;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::runtime::Handle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::connect::{Stream, connect};
 use super::frame::{self, Frame, FrameReader, FrameWriter, Preface};
 use super::multiplex::MuxConnection;
+use super::spares::Spares;
 use super::tls::PeerClientTls;
 use super::{CONNECT_TIMEOUT, Lane, rpc_spec};
 
@@ -44,6 +45,7 @@ pub struct TcpPeerNet {
     /// This member's ID, once it is known.
     local_id: Arc<OnceLock<MemberId>>,
     connections: Mutex<BTreeMap<(MemberId, Lane), LaneConnection>>,
+    spares: Arc<Spares>,
     /// Drives the shared connections. On the runtime of their first caller, such as the API
     /// server's, they would hang whenever that runtime does.
     runtime: Handle,
@@ -56,6 +58,7 @@ impl TcpPeerNet {
             tls,
             local_id: Arc::default(),
             connections: Mutex::default(),
+            spares: Arc::default(),
             runtime: Handle::current(),
         }
     }
@@ -90,11 +93,12 @@ impl TcpPeerNet {
         }
         let tls = self.tls.clone();
         let url = addr.to_owned();
+        let spares = self.spares.clone();
         let dialing = self.runtime.spawn(async move {
-            Ok(Arc::new(MuxConnection::new(
-                to,
-                dial(to, &url, tls, lane, preface).await?,
-            )))
+            let start = Instant::now();
+            let stream = dial(to, &url, tls, lane, preface, None).await?;
+            spares.record_handshake(to, start.elapsed());
+            Ok(Arc::new(MuxConnection::new(to, stream)))
         });
         let dial = async move {
             dialing.await.map_err(|error| NetError::Unreachable {
@@ -115,16 +119,20 @@ impl TcpPeerNet {
     }
 }
 
-/// Connects to a peer and sends the preface.
+/// Connects to a peer, unless there is a `spare` connection, and sends the preface.
 async fn dial(
     to: MemberId,
     addr: &str,
     tls: Option<Arc<PeerClientTls>>,
     lane: Lane,
     preface: Preface,
+    spare: Option<Stream>,
 ) -> Result<Stream, NetError> {
     let connecting = async {
-        let mut stream = connect(addr, tls.as_deref(), lane).await?;
+        let mut stream = match spare {
+            Some(stream) => stream,
+            None => connect(addr, tls.as_deref(), lane).await?,
+        };
         preface.write(&mut stream).await?;
         Ok::<_, std::io::Error>(stream)
     };
@@ -166,6 +174,10 @@ impl PeerNet for TcpPeerNet {
     ) -> BoxFuture<'static, Result<Bytes, NetError>> {
         let (rpc_id, lane, rpc_timeout) = rpc_spec(rpc);
         let connection = self.get_or_dial(to, addr, lane);
+        if rpc == PeerRpc::Vote {
+            self.spares
+                .prepare(to, addr, self.tls.as_ref(), &self.runtime);
+        }
         Box::pin(async move {
             let call = async { decode_response(to, connection.await?.call(rpc_id, &body).await?) };
             timeout(rpc_timeout, call)
@@ -184,10 +196,15 @@ impl PeerNet for TcpPeerNet {
         let tls = self.tls.clone();
         let addr = addr.to_owned();
         let preface = self.preface(rpc_id, to);
+        let spares = self.spares.clone();
         Box::pin(async move {
             let opening = async {
+                let spare = match rpc {
+                    PeerRpc::Append => spares.take(to, &addr).await,
+                    _ => None,
+                };
                 let (read_half, write_half) =
-                    tokio::io::split(dial(to, &addr, tls, lane, preface).await?);
+                    tokio::io::split(dial(to, &addr, tls, lane, preface, spare).await?);
                 let mut receiver = Receiver {
                     to,
                     reader: FrameReader::new(read_half),

@@ -16,6 +16,7 @@
 //! The modules are:
 //!
 //! - `client`, `server`: the two ends of the transport.
+//! - `spares`: connections to distant members that a candidate opens in advance.
 //! - `connect`, `frame`, `multiplex`: connections, their framing, and concurrent calls on one.
 //! - `tls`, `listen_url`: certificates and listen URLs, which the client port uses too.
 
@@ -25,6 +26,7 @@ mod frame;
 pub(crate) mod listen_url;
 mod multiplex;
 mod server;
+mod spares;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tls;
