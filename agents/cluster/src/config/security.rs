@@ -306,8 +306,9 @@ pub struct SecurityArgs {
     pub(crate) encryption_provider_config: Option<PathBuf>,
 
     /// Encrypt the CA keys in the store like Secrets, and give them to no witness. Applies to the
-    /// whole cluster, and cannot be undone. Installed servers only
-    #[arg(long, help_heading = ENCRYPTION_HEADING, requires = "encryption_provider_config")]
+    /// whole cluster, and cannot be undone. Needs --encryption-provider-config. Installed servers
+    /// only
+    #[arg(long, help_heading = ENCRYPTION_HEADING)]
     pub(crate) encrypt_ca_keys: bool,
 }
 
