@@ -312,7 +312,7 @@ fn upgrade_continues_after_power_cuts_and_without_its_command() {
             ADMIN,
             "kontiki upgrade apply /mnt/new &>first.log & first=$!",
         );
-        site.wait(ADMIN, "grep -q '^.1/5' first.log && kill -9 $first");
+        site.wait(ADMIN, "grep -q '^.1/5' first.log && kill -9 $first && ! wait $first");
         // The leader fails in the witness's turn.
         cut_power(site, "c1", "ls /run/manual/c3/bin/.kontiki.new");
         cut_power(site, "w2", "ls /var/lib/kontiki/upgrade/*.gz");

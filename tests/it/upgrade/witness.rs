@@ -165,10 +165,6 @@ fn existing_cluster_takes_the_ca_keys_from_its_witness_and_is_restored() {
     assert_eq!(files_with_ca_keys(&late, &restored), "");
 }
 
-/// Delays everything that a machine sends by 200 ms. The queue is that of the chaos harness.
-const DELAY: &str = "iptables -A OUTPUT -o eth0 -j NFQUEUE --queue-num 7; \
-    kontiki chaos delayer 200 0 3600000 1 &>/dev/null &";
-
 fn start_writes(site: &mut Site, server: &str) {
     let url = format!("https://{server}:6443/api/v1/namespaces/default/configmaps/counter");
     site.start_requests(
@@ -254,9 +250,11 @@ fn distant_witness_costs_no_latency_and_survives_the_loss_of_each_member() {
 
     site.run(ADMIN, "kontiki machine remove c3");
     site.run("c3", "systemctl stop kontiki-server");
-    site.run("far", DELAY);
+    site.run("far", "delay-from 0.0.0.0/0 100");
+    for server in ["c1", "c2"] {
+        site.run(server, "delay-from far 100");
+    }
     let connect = "curl -sk -o /dev/null -w '%{time_connect}' https://c1:6443";
-    site.wait("far", connect);
     let round_trip: f64 = site.run("far", connect).parse().unwrap();
     assert!(round_trip >= 0.2, "{round_trip}");
     site.run("far", "SECONDS=0");
