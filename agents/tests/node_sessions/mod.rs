@@ -113,8 +113,9 @@ fn create_pod(fake: &FakeApiServer, status: &Value) {
 }
 
 fn set_status(fake: &FakeApiServer, field: &str, value: Value) {
-    let key = ObjectKey::new("", "n1");
-    fake.update(Kind::Node, &key, |node| node["status"][field] = value);
+    let mut changed = node(fake);
+    changed["status"][field] = value;
+    fake.with_state(|state| state.put(Kind::Node, changed));
 }
 
 fn registered_address(fake: &FakeApiServer) -> Value {
