@@ -1,6 +1,7 @@
 //! Accessors for object metadata, pod status and node conditions, shared by all controllers.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition};
@@ -246,6 +247,29 @@ pub fn runs_kubelet(node: &Node) -> bool {
 /// Returns whether the node's `Ready` condition is True.
 pub fn is_node_ready(node: &Node) -> bool {
     node_condition_status(node, "Ready") == "True"
+}
+
+/// Returns the node's `InternalIP` addresses, or else its `ExternalIP` addresses. A cloud controller
+/// gives a machine with only a public address no `InternalIP`.
+pub fn node_ips(node: &Node) -> Vec<IpAddr> {
+    let of_type = |type_: &str| {
+        let addresses = node
+            .status
+            .iter()
+            .flat_map(|s| s.addresses.iter().flatten());
+        let matching = addresses.filter(|entry| entry.type_ == type_);
+        Vec::from_iter(matching.filter_map(|entry| entry.address.parse().ok()))
+    };
+    let internal = of_type("InternalIP");
+    if internal.is_empty() {
+        return of_type("ExternalIP");
+    }
+    internal
+}
+
+/// Returns whether the node's agent runs with `--behind-nat`.
+pub fn is_behind_nat(node: &Node) -> bool {
+    annotation(&node.metadata, "kontiki.dev/behind-nat") == Some("true")
 }
 
 /// Fields for which an empty object equals an absent one: maps, and structs that are not optional.

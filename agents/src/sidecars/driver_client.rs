@@ -35,14 +35,7 @@ struct DriverClient<'a> {
 
 fn agent_address(node: &Node) -> Option<SocketAddr> {
     let status = node.status.as_ref()?;
-    let ip = status
-        .addresses
-        .as_ref()?
-        .iter()
-        .find(|address| address.type_ == "InternalIP")?
-        .address
-        .parse()
-        .ok()?;
+    let ip = *meta::node_ips(node).first()?;
     let endpoint = status
         .daemon_endpoints
         .as_ref()?

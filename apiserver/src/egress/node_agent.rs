@@ -201,8 +201,8 @@ impl Egress {
             .filter(|port| *port != 0)
             .unwrap_or(10_250);
         let host = address_of("InternalIP")
-            .or_else(|| address_of("Hostname"))
-            .or_else(|| address_of("ExternalIP"));
+            .or_else(|| address_of("ExternalIP"))
+            .or_else(|| address_of("Hostname"));
         let host = host.ok_or_else(|| {
             Status::new(Code::Unavailable, format!("node {node} has no address yet"))
         })?;

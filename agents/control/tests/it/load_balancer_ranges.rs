@@ -111,10 +111,49 @@ fn set_endpoints(c: &mut Cluster, endpoints: &[(&str, bool)]) {
     run_controllers(c);
 }
 
+fn set_servers(c: &mut Cluster, addresses: &[&str]) {
+    c.apply(json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": { "namespace": "default", "name": "kubernetes" },
+        "spec": { "ports": [{ "port": 443, "protocol": "TCP" }] },
+    }));
+    let labels = json!({ "kubernetes.io/service-name": "kubernetes" });
+    c.apply(json!({
+        "apiVersion": "discovery.k8s.io/v1",
+        "kind": "EndpointSlice",
+        "metadata": { "namespace": "default", "name": "kubernetes", "labels": labels },
+        "addressType": "IPv4",
+        "endpoints": Vec::from_iter(addresses.iter().map(|ip| json!({ "addresses": [ip] }))),
+    }));
+    run_controllers(c);
+}
+
+#[test]
+fn service_loses_an_address_that_turns_out_to_be_a_servers() {
+    let mut c = cluster(&["192.0.2.20-192.0.2.21"]);
+    create(&mut c, "web", 80, json!({}));
+    assert_eq!(addresses(&c, "web"), "192.0.2.20");
+    set_servers(&mut c, &["192.0.2.20"]);
+    assert_eq!(addresses(&c, "web"), "192.0.2.21");
+}
+
+#[test]
+fn node_behind_nat_holds_an_address_only_if_all_nodes_in_the_subnet_are_behind_nat() {
+    let mut c = cluster(&["192.0.2.20-192.0.2.21"]);
+    create(&mut c, "web", 80, json!({}));
+    let behind_nat = json!({ "metadata": { "annotations": { "kontiki.dev/behind-nat": "true" } } });
+    for (node, expected) in [("n0", "n1"), ("n1", "n2"), ("n2", "n2")] {
+        c.patch(Kind::Node, node, behind_nat.clone());
+        run_controllers(&mut c);
+        assert_eq!(holder(&c, "web"), expected);
+    }
+}
+
 #[test]
 fn services_get_free_addresses_on_different_nodes_until_the_ranges_are_exhausted() {
     let mut c = cluster(&["192.0.2.11-192.0.2.14", "192.0.2.252/30"]);
-    c.state.settings.load_balancer.excluded = vec![[192, 0, 2, 14].into(), [192, 0, 2, 253].into()];
+    set_servers(&mut c, &["192.0.2.14", "192.0.2.253"]);
     for name in ["a", "b", "c", "d"] {
         create(&mut c, name, 80, json!({}));
     }

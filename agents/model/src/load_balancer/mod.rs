@@ -10,8 +10,6 @@
 mod holdings;
 mod range;
 
-use std::net::IpAddr;
-
 pub use holdings::{Holding, Holdings};
 pub use range::{AddressRange, InvalidRange};
 
@@ -27,6 +25,4 @@ pub struct LoadBalancerSettings {
     pub is_disabled: bool,
     /// Without ranges, Services get the addresses of the nodes.
     pub ranges: Vec<AddressRange>,
-    /// Addresses in the ranges that no Service may get.
-    pub excluded: Vec<IpAddr>,
 }

@@ -29,7 +29,6 @@ pub(super) struct Advertised {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Peer {
     pub(super) pod_cidrs: Vec<IpNet>,
-    /// The node's `InternalIP` addresses.
     pub(super) ips: Vec<IpAddr>,
     pub(super) advertised: Option<Advertised>,
     pub(super) is_ready: bool,
@@ -40,15 +39,10 @@ pub(super) type Peers = BTreeMap<String, Peer>;
 
 impl Peer {
     fn from_node(node: &Node) -> Self {
-        let addresses = node
-            .status
-            .iter()
-            .flat_map(|s| s.addresses.iter().flatten());
-        let internal = addresses.filter(|address| address.type_ == "InternalIP");
         let annotation = meta::annotation(&node.metadata, ANNOTATION);
         Self {
             pod_cidrs: pod_cidrs(node),
-            ips: internal.filter_map(|a| a.address.parse().ok()).collect(),
+            ips: meta::node_ips(node),
             advertised: annotation.and_then(|json| serde_json::from_str(json).ok()),
             is_ready: meta::is_node_ready(node),
         }

@@ -10,7 +10,7 @@ use axum::{Json, Router};
 use k8s_openapi::api::core::v1 as core;
 use kontiki_agents::Caches;
 use kontiki_base::metrics::Format;
-use kontiki_control::quantity;
+use kontiki_control::{meta, quantity};
 use kontiki_proto::store as pb;
 use kontiki_store::election_report::{Election, merge_observations};
 use kontiki_store::raft::RaftStatus;
@@ -264,12 +264,9 @@ fn node_status(node: &core::Node) -> Node {
             .spec
             .as_ref()
             .is_some_and(|spec| spec.unschedulable == Some(true)),
-        address: status
-            .addresses
-            .iter()
-            .flatten()
-            .find(|a| a.type_ == "InternalIP")
-            .map(|a| a.address.clone())
+        address: meta::node_ips(node)
+            .first()
+            .map(ToString::to_string)
             .unwrap_or_default(),
         cpu: allocatable("cpu").unwrap_or_default(),
         memory: allocatable("memory")

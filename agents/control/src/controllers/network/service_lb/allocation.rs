@@ -12,7 +12,8 @@ use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 
 use super::inputs::{
-    has_local_traffic_policy, ip_families, load_balancer_ip, service_ports, sync_failed_event,
+    has_local_traffic_policy, ip_families, load_balancer_ip, server_addresses, service_ports,
+    sync_failed_event,
 };
 use crate::cluster_state::ClusterState;
 use crate::load_balancer::{LoadBalancerSettings, assignment};
@@ -150,6 +151,8 @@ fn check_sharing(address: IpAddr, service: &Service, other: &Service) -> Result<
 
 struct Pool<'a> {
     settings: &'a LoadBalancerSettings,
+    /// The addresses of the servers. Its holder could not reach such a server any more.
+    servers: BTreeSet<IpAddr>,
     /// The addresses of nodes, and the network and broadcast addresses of their subnets.
     unusable: BTreeSet<IpAddr>,
     users: BTreeMap<IpAddr, Vec<&'a Service>>,
@@ -167,6 +170,7 @@ impl<'a> Pool<'a> {
             .flat_map(|subnet| [subnet.network(), subnet.broadcast()]);
         Self {
             settings: &state.settings.load_balancer,
+            servers: server_addresses(state),
             unusable: node_ips.chain(edges).collect(),
             users: BTreeMap::new(),
             by_sharing_key: BTreeMap::new(),
@@ -182,7 +186,7 @@ impl<'a> Pool<'a> {
         {
             return Err(Refusal::OutOfRange(address));
         }
-        if self.settings.excluded.contains(&address) {
+        if self.servers.contains(&address) {
             return Err(Refusal::Unusable(address));
         }
         let service = request.service;
@@ -219,7 +223,7 @@ impl<'a> Pool<'a> {
     fn take_any(
         &mut self,
         request: &mut Request<'a>,
-        unvisited: &mut dyn Iterator<Item = IpAddr>,
+        unvisited: &mut impl Iterator<Item = IpAddr>,
     ) -> Result<(), Refusal> {
         let family = request.family;
         let shared = sharing_key(request.service).and_then(|key| self.by_sharing_key.get(key));
@@ -227,7 +231,7 @@ impl<'a> Pool<'a> {
         shared.retain(|address| IpFamily::of(*address) == family);
         let is_taken = shared.into_iter().any(|ip| self.take(request, ip).is_ok());
         let take_free = |ip| !self.users.contains_key(&ip) && self.take_new(request, ip).is_ok();
-        if is_taken || unvisited.map(take_free).any(|is_taken| is_taken) {
+        if is_taken || unvisited.any(take_free) {
             Ok(())
         } else {
             Err(Refusal::Exhausted(family))

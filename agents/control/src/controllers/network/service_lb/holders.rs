@@ -25,6 +25,7 @@ pub(super) struct Eligible {
     subnets: Vec<IpNet>,
     /// Whether it is ready, and not about to be deleted.
     is_available: bool,
+    is_behind_nat: bool,
 }
 
 pub(super) fn eligibility(node: &Node) -> Option<Eligible> {
@@ -35,6 +36,7 @@ pub(super) fn eligibility(node: &Node) -> Option<Eligible> {
     (!is_excluded(node)).then(|| Eligible {
         subnets: subnets.collect(),
         is_available: meta::is_node_ready(node) && !is_leaving,
+        is_behind_nat: meta::is_behind_nat(node),
     })
 }
 
@@ -130,7 +132,13 @@ impl<'a> Nodes<'a> {
         let is_on_link = |node: &&Eligible| {
             !is_in_subnet || node.subnets.iter().any(|subnet| subnet.contains(&address))
         };
-        let on_link = |name: &str| self.eligible.get(name).filter(is_on_link);
+        // A private subnet behind NAT can have the same addresses, and still be another link.
+        let mut on_any_link = self.eligible.values().filter(is_on_link);
+        let has_direct = on_any_link.any(|node| !node.is_behind_nat);
+        let on_link = |name: &str| {
+            let node = self.eligible.get(name).filter(is_on_link);
+            node.filter(|node| !(has_direct && node.is_behind_nat))
+        };
         let can_hold = |name: &str| on_link(name).is_some_and(|node| node.is_available);
         let preferred = self.nodes_with_endpoints(shared, can_hold, plan);
         let qualifies =

@@ -1,11 +1,15 @@
 //! What the load balancer reads from Services and Nodes, and the event with which it refuses a
 //! Service.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
+use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::IpFamily;
 
+use crate::cluster_state::ClusterState;
+use crate::controllers::network::slices::slices_of;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Regarding};
@@ -68,6 +72,19 @@ pub(super) fn load_balancer_ip(service: &Service) -> Option<&str> {
     requested.filter(|ip| !ip.is_empty())
 }
 
+/// Returns the key of the Service whose endpoints are the servers.
+pub(super) fn api_service() -> ObjectKey {
+    ObjectKey::new("default", "kubernetes")
+}
+
+pub(super) fn server_addresses(state: &ClusterState) -> BTreeSet<IpAddr> {
+    slices_of(state, &api_service())
+        .flat_map(|slice| slice.endpoints.iter().flatten())
+        .flat_map(|endpoint| &endpoint.addresses)
+        .filter_map(|address| address.parse().ok())
+        .collect()
+}
+
 /// Returns whether a node must not serve load balancer traffic even while it is ready.
 pub(super) fn is_excluded(node: &Node) -> bool {
     // A kubelet's node has kube-proxy, which does not serve these addresses.
@@ -82,14 +99,9 @@ pub(super) fn node_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     if !meta::is_node_ready(node) || is_excluded(node) {
         return None;
     }
-    let addresses = node.status.as_ref()?.addresses.as_deref()?;
-    let first_internal = |family: IpFamily| {
-        let internal = addresses.iter().filter(|a| a.type_ == "InternalIP");
-        internal
-            .filter_map(|a| a.address.parse::<IpAddr>().ok())
-            .find(|ip| IpFamily::of(*ip) == family)
-    };
-    let ips = IpFamily::ALL.into_iter().filter_map(first_internal);
+    let all = meta::node_ips(node);
+    let first = |family| all.iter().copied().find(|ip| IpFamily::of(*ip) == family);
+    let ips = IpFamily::ALL.into_iter().filter_map(first);
     // Nodes on loopback share one address and have no nftables rules.
     Some(ips.filter(|ip| !ip.is_loopback()).collect())
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inputs::{current_ingress, has_local_traffic_policy, node_addresses, wants_load_balancer};
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kontiki_base::object::ObjectKey;
 use status::Addresses;
@@ -55,7 +55,8 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 })
         }
         Delta::Node(pair) => {
-            (pair.changed(node_addresses) || pair.changed(holders::eligibility))
+            let inputs = |node: &Node| (node_addresses(node), meta::is_behind_nat(node));
+            (pair.changed(inputs) || pair.changed(holders::eligibility))
                 && state
                     .services
                     .all()
@@ -65,7 +66,9 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .latest()
             .and_then(|slice| service_of(state, slice))
             .is_some_and(|service| {
-                wants_load_balancer(service) && has_local_traffic_policy(service)
+                let has_ranges = !state.settings.load_balancer.ranges.is_empty();
+                (has_ranges && meta::key(&service.metadata) == inputs::api_service())
+                    || (wants_load_balancer(service) && has_local_traffic_policy(service))
             }),
         _ => false,
     };

@@ -29,9 +29,13 @@ pub(super) fn assign(
     services: &[&Service],
     plan: &mut Plan,
 ) -> Vec<Vec<IpAddr>> {
+    // Clients can reach a node behind NAT only if they are there too.
+    let has_direct = (state.nodes.all())
+        .any(|node| !meta::is_behind_nat(node) && node_addresses(node).is_some());
     let nodes: BTreeMap<&str, Vec<IpAddr>> = state
         .nodes
         .all()
+        .filter(|node| !(has_direct && meta::is_behind_nat(node)))
         .filter_map(|node| Some((meta::name(&node.metadata), node_addresses(node)?)))
         .collect();
     let mut port_owners: BTreeMap<(String, i32), ObjectKey> = BTreeMap::new();
