@@ -290,6 +290,10 @@ pub fn hairpin_element(address: IpAddr) -> (Map, String) {
     (Map::Hairpin, format!("{address} . {address}"))
 }
 
+/// Just before the rules for host ports. Those match every local address, which includes a Service's
+/// own on its holder. Translating such an address to itself keeps its other ports from them.
+const DNAT_PRIORITY: i32 = -101;
+
 /// Renders the parts of the table that do not depend on Services. The commands replace any existing
 /// table.
 pub fn render_base_table(node_network: &NodeNetwork) -> String {
@@ -332,13 +336,14 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
   chain dispatch {{
     {ip} daddr {service_cidr} fib daddr type local accept
     {key} vmap @services
+    {ip} daddr @assigned {HAS_PORTS} dnat {ip} to {ip} daddr
   }}
   chain prerouting {{
-    type nat hook prerouting priority dstnat; policy accept;
+    type nat hook prerouting priority {DNAT_PRIORITY}; policy accept;
     jump dispatch
   }}
   chain output {{
-    type nat hook output priority -100; policy accept;
+    type nat hook output priority {DNAT_PRIORITY}; policy accept;
     jump dispatch
   }}
   chain postrouting {{
@@ -350,7 +355,7 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
     ct status dnat return
     {ip} daddr {service_cidr} fib daddr type local return
     {key} vmap @refused
-    {ip} daddr @assigned {HAS_PORTS} goto refuse
+    {ip} daddr @assigned fib daddr type local {HAS_PORTS} goto refuse
     {ip} daddr {service_cidr} goto refuse
   }}
 "

@@ -148,7 +148,11 @@ impl Proxy {
     }
 
     /// Replaces the parts of the [`NodeNetwork`] that change with the host's sockets and addresses.
-    pub fn update_host(&mut self, reserved: BTreeSet<SocketAddr>, node_port_ips: Vec<IpAddr>) {
+    pub fn update_host(&mut self, reserved: BTreeSet<SocketAddr>, mut node_port_ips: Vec<IpAddr>) {
+        // The holder has a Service's own address on an interface.
+        let assigned = self.services.values().filter_map(|info| info.assigned_ip);
+        let assigned = BTreeSet::from_iter(assigned);
+        node_port_ips.retain(|ip| !assigned.contains(ip));
         let network = &mut self.node_network;
         if network.reserved != reserved || network.node_port_addresses != node_port_ips {
             network.reserved = reserved;

@@ -12,7 +12,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::ApiConfig;
 use kontiki_client::api::Client;
 use kontiki_machinery::cidr::IpFamily;
-use kontiki_model::proxy::{NodeNetwork, Proxy};
+use kontiki_model::proxy::{NodeNetwork, Proxy, assignment};
 use kontiki_proto::env::SystemEnv;
 use kontiki_wait::TIMEOUT;
 use kontiki_wait::blocking::eventually;
@@ -702,4 +702,48 @@ fn another_program_can_redirect_pods_to_a_loopback_listener() {
         net.pods[0].probe("192.0.2.1:988", 1),
         responses(["proxy 10.244.1.2"])
     );
+}
+
+#[test]
+fn services_own_address_serves_neither_host_ports_nor_node_ports() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    let condition = json!({
+        "type": assignment::CONDITION,
+        "status": "True",
+        "reason": "Announced",
+        "message": "192.0.2.1 is on node n1",
+        "lastTransitionTime": "2026-01-01T00:00:00Z",
+    });
+    let service = json!({
+        "metadata": { "name": "web", "namespace": "default" },
+        "spec": {
+            "type": "LoadBalancer",
+            "clusterIP": "10.96.0.5",
+            "ports": [{ "port": 80, "nodePort": 30080 }],
+        },
+        "status": {
+            "loadBalancer": { "ingress": [{ "ip": "192.0.2.1" }] },
+            "conditions": [condition],
+        },
+    });
+    let mut proxy = Proxy::new(node_network());
+    proxy.update_service(&key("web"), Some(&serde_json::from_value(service).unwrap()));
+    set_endpoints(&mut proxy, "web", json!({ "port": 8080 }), &["10.244.1.3"]);
+    proxy.update_host(BTreeSet::new(), vec![[192, 0, 2, 1].into()]);
+    net.apply(proxy.sync_full());
+    assert!(net.node.sh("ip address add 192.0.2.1/32 dev lo
+        nft 'add table ip ports
+        add chain ip ports pre { type nat hook prerouting priority dstnat; }
+        add rule ip ports pre fib daddr type local tcp dport { 80, 81 } dnat to 10.244.1.2:8080'"));
+    let [one, two] = &net.pods;
+    assert_eq!(
+        two.probe("10.240.0.11:81", 1),
+        responses(["one 10.244.1.3"])
+    );
+    assert_eq!(one.probe("192.0.2.1:80", 1), responses(["two 10.244.1.1"]));
+    for unused in ["192.0.2.1:81", "192.0.2.1:30080"] {
+        assert_eq!(two.probe(unused, 1), two.probe("10.96.0.99:80", 1));
+    }
 }
