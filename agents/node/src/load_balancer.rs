@@ -23,7 +23,7 @@ use kontiki_model::load_balancer::{Holding, Holdings, SUBNETS_ANNOTATION, assign
 use kontiki_model::plan::PatchType;
 use kontiki_model::{Kind, meta};
 use serde_json::json;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::api::events::NodeEventRecorder;
 use crate::api::feed_cache::{FeedCache, Record};
@@ -40,6 +40,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// By this time after a takeover, only a machine outside the cluster can still have the address.
 const CONFLICT_CHECK_DELAY: Duration = Duration::from_secs(7);
+/// By this time, a node that reaches a server has learned of a newer holder in its own cluster.
+const MAX_YIELD_DURATION: Duration = Duration::from_secs(60);
 const SUBNETS_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A busy link must not delay the renewals.
@@ -59,7 +61,10 @@ pub(super) async fn run(config: NodeConfig, client: Client, feed: Arc<FeedCache>
         }
         config.env.sleep(RETRY_DELAY).await;
     };
+    let has_failed = Notify::new();
     let mut holder = Holder {
+        has_failed: &has_failed,
+        yielded: BTreeMap::new(),
         config: &config,
         netlink: &netlink,
         events: NodeEventRecorder::start(client.clone(), &config.env, &config.name),
@@ -70,7 +75,7 @@ pub(super) async fn run(config: NodeConfig, client: Client, feed: Arc<FeedCache>
     };
     tokio::join!(
         holder.run(&feed),
-        publish_subnets(&config, &client, &feed, &netlink)
+        publish_subnets(&config, &client, &feed, &netlink, &has_failed)
     );
 }
 
@@ -93,6 +98,11 @@ struct Holder<'a> {
     held: BTreeMap<IpAddr, Held>,
     /// The addresses that could not be held: why, and when to try again.
     failures: BTreeMap<IpAddr, (String, MonoTime)>,
+    /// Asks for a new look at the node's subnets.
+    has_failed: &'a Notify,
+    /// Since when this node has left each of its addresses to a newer holder. `None` once that has
+    /// been reported.
+    yielded: BTreeMap<IpAddr, Option<MonoTime>>,
     /// By device, for the families of which it has addresses.
     announcers: BTreeMap<(u32, IpFamily), Announcer>,
 }
@@ -175,6 +185,7 @@ impl Holder<'_> {
             }
         }
         self.failures.retain(|ip, _| wanted.contains_key(ip));
+        self.report_long_yields(&wanted, now);
         for (address, holding) in wanted {
             let failure = self.failures.get(&address);
             if failure.is_some_and(|(_, retry_at)| now < *retry_at) {
@@ -188,6 +199,24 @@ impl Holder<'_> {
         // A node that has yielded an address keeps listening to the newer holder.
         if self.holdings.assigned().is_empty() {
             self.announcers.clear();
+        }
+    }
+
+    fn report_long_yields(&mut self, wanted: &BTreeMap<IpAddr, Holding>, now: MonoTime) {
+        let assigned = self.holdings.assigned();
+        let is_yielded = |ip: &IpAddr| assigned.contains_key(ip) && !wanted.contains_key(ip);
+        self.yielded.retain(|ip, _| is_yielded(ip));
+        for (address, holding) in assigned.iter().filter(|(ip, _)| is_yielded(ip)) {
+            let since = self.yielded.entry(*address).or_insert(Some(now));
+            let is_long = |since: &mut MonoTime| now.since(*since) >= MAX_YIELD_DURATION;
+            if since.take_if(is_long).is_some() {
+                let message = format!(
+                    "Node {} leaves {address} to another node that announces it: if that one is in \
+                     another cluster, change --load-balancer-ranges",
+                    self.config.name
+                );
+                warn(&self.events, holding, "AddressConflict", &message);
+            }
         }
     }
 
@@ -251,6 +280,7 @@ impl Holder<'_> {
                 tracing::debug!(%address, %error, "cannot remove an address; it will expire");
             }
         }
+        self.has_failed.notify_one();
         let message = format!("Node {} cannot hold {address}: {error}", self.config.name);
         let retry_at = self.config.env.now_mono().plus(RETRY_DELAY);
         let previous = self.failures.insert(address, (message.clone(), retry_at));
@@ -287,6 +317,7 @@ async fn publish_subnets(
     client: &Client,
     feed: &FeedCache,
     netlink: &Netlink,
+    has_failed: &Notify,
 ) {
     // The outer `None` means that there is no Node.
     let (sender, mut published) = watch::channel(None::<Option<String>>);
@@ -314,6 +345,7 @@ async fn publish_subnets(
             }
             tokio::select! {
                 _ = published.changed() => {}
+                () = has_failed.notified() => {}
                 () = config.env.sleep(delay) => {}
             }
         }
@@ -328,7 +360,7 @@ async fn update_subnets(
     current: Option<String>,
 ) -> anyhow::Result<()> {
     let wanted = list_subnets(config, netlink).await?;
-    if current.as_ref() != Some(&wanted) {
+    if current != wanted {
         let patch = json!({ "metadata": { "annotations": { SUBNETS_ANNOTATION: wanted } } });
         let key = ObjectKey::new("", config.name.as_str());
         client
@@ -338,12 +370,27 @@ async fn update_subnets(
     Ok(())
 }
 
-async fn list_subnets(config: &NodeConfig, netlink: &Netlink) -> io::Result<String> {
-    let found = floating::subnets(netlink).await?.into_iter();
-    let mut subnets: BTreeSet<_> = found.map(|(subnet, _)| subnet).collect();
+/// Lists the subnets in which the node can hold addresses. Returns `None` if it can hold none at all,
+/// not even on the interface of its IP.
+async fn list_subnets(config: &NodeConfig, netlink: &Netlink) -> io::Result<Option<String>> {
+    let can_hold = async |device| match Interface::open(netlink, device).await {
+        Err(FloatingError::Io(error)) => Err(error),
+        opened => Ok(opened.is_ok()),
+    };
+    let mut found = floating::subnets(netlink).await?;
     for range in config.network.cluster.all_cidrs() {
-        subnets.retain(|subnet| !cidr::overlaps(*subnet, range));
+        found.retain(|(subnet, _)| !cidr::overlaps(*subnet, range));
     }
-    let texts = subnets.iter().take(MAX_SUBNETS).map(ToString::to_string);
-    Ok(Vec::from_iter(texts).join(","))
+    let mut subnets = BTreeSet::new();
+    for (subnet, device) in found {
+        if subnets.len() < MAX_SUBNETS && can_hold(device).await? {
+            subnets.insert(subnet);
+        }
+    }
+    let mut is_eligible = !subnets.is_empty();
+    for own in netlink.addresses().await? {
+        is_eligible |= own.ip == config.node_ip && can_hold(own.device).await?;
+    }
+    let texts = subnets.iter().map(ToString::to_string);
+    Ok(is_eligible.then(|| Vec::from_iter(texts).join(",")))
 }
