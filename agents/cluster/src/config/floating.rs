@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_control::load_balancer::{AddressRange, LoadBalancerSettings};
@@ -52,17 +52,29 @@ impl FloatingArgs {
         LoadBalancerSettings {
             is_disabled: self.disable_load_balancer,
             ranges: self.load_balancer_ranges.clone(),
-            excluded: Vec::from_iter(self.api_address()),
         }
+    }
+
+    /// Returns the load balancer's range that contains `address`.
+    pub(crate) fn range_with(&self, address: IpAddr) -> Option<AddressRange> {
+        let mut ranges = self.load_balancer_ranges.iter().copied();
+        ranges.find(|range| range.contains(address))
     }
 
     /// Checks the flags against each other and against the server's API listener.
     pub(crate) fn validate(&self, listen_api: SocketAddr) -> Result<()> {
         ensure!(
             !self.disable_load_balancer || self.load_balancer_ranges.is_empty(),
-            "load-balancer-ranges has no effect with disable-load-balancer: remove one of them"
+            "load-balancer-ranges has no effect with disable-load-balancer: remove one of them from \
+             the flags or from the configuration file"
         );
         if let Some(address) = self.api_address() {
+            if let Some(range) = self.range_with(address) {
+                bail!(
+                    "the floating address {address} is in --load-balancer-ranges {range}, so a \
+                     Service could get it: leave it out of the ranges"
+                );
+            }
             let port = listen_api.port();
             let wildcard = if address.is_ipv4() { "0.0.0.0" } else { "[::]" };
             ensure!(

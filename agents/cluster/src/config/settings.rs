@@ -15,6 +15,8 @@ pub const ENCRYPTION: &str = "--encryption-provider-config";
 const BACKUP_TO: &str = "--backup-to";
 const FLOATING_ADDRESS: &str = "--floating-address";
 const ISSUER: &str = "--service-account-issuer";
+const LOAD_BALANCER_RANGES: &str = "--load-balancer-ranges";
+const NO_LOAD_BALANCER: &str = "--disable-load-balancer";
 const NODE_PORTS: &str = "--service-node-port-range";
 /// The settings that a migrated cluster gives to the servers that join it.
 pub(crate) const INHERITED: [&str; 2] = [ISSUER, NODE_PORTS];
@@ -52,11 +54,8 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
     let load_balancer = args.floating.load_balancer();
     let ranges = Vec::from_iter(load_balancer.ranges.iter().map(ToString::to_string));
     let leader_settings = [
-        (
-            "--disable-load-balancer",
-            load_balancer.is_disabled.to_string(),
-        ),
-        ("--load-balancer-ranges", join(ranges.iter())),
+        (NO_LOAD_BALANCER, load_balancer.is_disabled.to_string()),
+        (LOAD_BALANCER_RANGES, join(ranges.iter())),
         ("--enable-experiments", args.enable_experiments.to_string()),
         (
             "--history-retention",
@@ -179,7 +178,9 @@ pub fn compare_joining(
             continue;
         }
         let difference = describe_difference(&setting, expected, member_name);
-        let list = if expected.impact() >= Impact::Degraded {
+        // Such servers can become the majority. Their leader would take the Services' addresses away.
+        let moves_services = [LOAD_BALANCER_RANGES, NO_LOAD_BALANCER].contains(&&*setting.name);
+        let list = if expected.impact() >= Impact::Degraded || moves_services {
             &mut differences.errors
         } else {
             &mut differences.warnings

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use kontiki_node::host::announce::Claim;
 use kontiki_node::host::floating::{FloatingError, Interface};
 use kontiki_node::host::netlink::Netlink;
 
@@ -17,6 +18,8 @@ use crate::pki::leaf::LeafCert;
 
 /// A holder that is up answers within this time.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
+const IN_USE_REMEDY: &str =
+    "choose an address that no machine has, and that DHCP does not hand out";
 
 /// Checks the floating address with the API's port. `cluster` identifies the servers that may have
 /// it, and is `None` for a new or restored cluster.
@@ -26,31 +29,40 @@ pub(crate) async fn check(api: SocketAddr, cluster: Option<CaPin>) -> Finding {
     let probe = async {
         let found = Interface::find(&Netlink::connect()?, address, None).await?;
         interface.clone_from(&found.name);
-        found.check_unused(address).await
+        Ok(found.find_owners(address).await?)
     };
-    let result = probe.await;
+    let result: Result<_, FloatingError> = probe.await;
     let fine = |state| {
         Check::Floating.ok(format!(
             "{address} is in the subnet of {interface}, and {state}"
         ))
     };
-    // A host gets no answer to a probe for an address that it has itself.
-    let is_taken = matches!(result, Err(FloatingError::InUse(_))) || is_local(address);
-    if !interface.is_empty() && is_taken && is_served_by(api, cluster).await {
-        return fine("a server of this cluster holds it");
-    }
     let error = match result {
-        Ok(()) => return fine("no other machine has it"),
+        Ok(mut others) => {
+            // A host gets no answer to a probe for an address that it has itself.
+            let owners = others.len() + usize::from(is_local(address));
+            if owners == 1 && is_served_by(api, cluster).await {
+                return fine("a server of this cluster holds it");
+            }
+            if owners > 1 {
+                let macs = Vec::from_iter(others.iter().map(Claim::sender)).join(", ");
+                let message = format!("{owners} machines have {address}; answers came from {macs}");
+                return Check::Floating.problem(message, IN_USE_REMEDY);
+            }
+            match others.pop() {
+                Some(claim) => FloatingError::InUse(claim),
+                None => return fine("no other machine has it"),
+            }
+        }
         Err(error) => error,
     };
     let message = format!("cannot use the floating address {address}: {error}");
     match error {
         FloatingError::Io(_) => Check::Floating.warning(message, "run this check as root"),
         FloatingError::LinkDown(_) => Check::Floating.problem(message, "check the interface"),
-        FloatingError::InUse(_) | FloatingError::IsLocal => Check::Floating.problem(
-            message,
-            "choose an address that no machine has, and that DHCP does not hand out",
-        ),
+        FloatingError::InUse(_) | FloatingError::IsLocal => {
+            Check::Floating.problem(message, IN_USE_REMEDY)
+        }
         FloatingError::NotOnLink | FloatingError::NotEthernet(_) => Check::Floating.problem(
             message,
             "choose an address in an Ethernet subnet that the servers share, or give this server \

@@ -1,9 +1,9 @@
-//! The floating address during `kontiki server install`.
+//! The floating address and the load balancer's ranges during `kontiki server install`.
 
 use std::net::SocketAddr;
 
-use anyhow::{Context as _, Result, ensure};
-use kontiki_node::host::floating::Interface;
+use anyhow::{Context as _, Result, bail, ensure};
+use kontiki_node::host::floating::{Interface, vital_addresses};
 use kontiki_node::host::netlink::Netlink;
 
 use super::installer::Installer;
@@ -15,6 +15,7 @@ use crate::doctor::report::{Check, Severity};
 use crate::host::paths::STORE_DIR;
 
 const SETTING: &str = "floating-address";
+const RANGES_SETTING: &str = "load-balancer-ranges";
 
 /// Gives a joining server the floating address of its cluster, unless it has its own setting.
 pub(super) async fn inherit(installer: &mut Installer<ServerArgs>) -> Result<()> {
@@ -50,15 +51,38 @@ pub(super) async fn inherit(installer: &mut Installer<ServerArgs>) -> Result<()>
     Ok(())
 }
 
-/// Checks a floating address that the configuration file does not have yet. Unlike the other checks,
-/// this one also stops a server that is already installed.
+/// Checks the addresses that the configuration file does not have yet. Unlike the other checks, these
+/// also stop a server that is already installed.
 pub(super) async fn check(installer: &Installer<ServerArgs>) -> Result<()> {
+    if installer.settings.contains_key(RANGES_SETTING) && !is_saved(installer, RANGES_SETTING) {
+        let args = installer.service_args()?;
+        check_ranges(&args).await?;
+    }
+    check_api_address(installer).await
+}
+
+fn is_saved(installer: &Installer<ServerArgs>, setting: &str) -> bool {
+    let saved = installer.file.section("server");
+    let saved = saved.filter(|_| installer.is_reinstall);
+    saved.is_some_and(|saved| saved.get(setting) == installer.settings.get(setting))
+}
+
+async fn check_ranges(args: &ServerArgs) -> Result<()> {
+    let addresses = async { vital_addresses(&Netlink::connect()?).await }.await;
+    for address in addresses.context("cannot read this machine's addresses")? {
+        if let Some(range) = args.floating.range_with(address) {
+            bail!(
+                "--load-balancer-ranges {range} contains {address}, which belongs to this machine \
+                 or to its router: choose addresses that no machine has"
+            );
+        }
+    }
+    Ok(())
+}
+
+async fn check_api_address(installer: &Installer<ServerArgs>) -> Result<()> {
     let args = installer.service_args()?;
-    let saved = installer
-        .file
-        .section("server")
-        .filter(|_| installer.is_reinstall);
-    let is_saved = saved.is_some_and(|saved| saved.get(SETTING) == installer.settings.get(SETTING));
+    let is_saved = is_saved(installer, SETTING);
     let data_dir = &args.member.data_dir;
     let has_store = data_dir.join(STORE_DIR).exists();
     let Some(address) = args
@@ -81,7 +105,7 @@ pub(super) async fn check(installer: &Installer<ServerArgs>) -> Result<()> {
     let ignored = &installer.args.ignore_preflight_errors;
     ensure!(
         finding.severity != Severity::Problem || ignored.contains(&Check::Floating),
-        "the floating address has the problem above, and nothing was changed. To use it anyway, add \
+        "the floating address has the problem above, and nothing was changed. To save it anyway, add \
          --ignore-preflight-errors floating"
     );
     Ok(())

@@ -1,13 +1,14 @@
 //! Addresses that move between hosts. The kernel removes one unless it is renewed, so a process
 //! that crashes or hangs does not keep it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 use kontiki_model::proxy::cidr::is_special;
+use tokio::time::{Instant, timeout_at};
 
 use super::announce::{Announcer, Claim};
 use super::netlink::{LOOPBACK, Netlink, Route};
@@ -103,23 +104,48 @@ impl Interface {
         Ok(Self { device, name })
     }
 
-    /// Checks that no other host on the link has `address`, which takes a third of a second.
+    /// Returns the other hosts on the link that have `address`, which takes a third of a second.
+    ///
+    /// # Errors
+    /// Fails without `CAP_NET_RAW`, and if the link goes down.
+    pub async fn find_owners(&self, address: IpAddr) -> io::Result<Vec<Claim>> {
+        let announcer = Announcer::open(self.device, IpFamily::of(address))?;
+        let mut owners = BTreeMap::new();
+        for _ in 0..PROBE_COUNT {
+            announcer.probe(address)?;
+            let deadline = Instant::now() + PROBE_INTERVAL;
+            while Instant::now() < deadline
+                && let Ok(claim) = timeout_at(deadline, announcer.next_claim()).await
+            {
+                let claim = claim?;
+                if claim.address == address {
+                    owners.insert(claim.sender(), claim);
+                }
+            }
+        }
+        Ok(owners.into_values().collect())
+    }
+
+    /// Checks that no other host on the link has `address`.
     ///
     /// # Errors
     /// Fails with [`FloatingError::InUse`] if one answers.
     pub async fn check_unused(&self, address: IpAddr) -> Result<(), FloatingError> {
-        let announcer = Announcer::open(self.device, IpFamily::of(address))?;
-        let answer = async || loop {
-            let claim = announcer.next_claim().await?;
-            if claim.address == address {
-                return Err(FloatingError::InUse(claim));
-            }
-        };
-        for _ in 0..PROBE_COUNT {
-            announcer.probe(address)?;
-            let answered = tokio::time::timeout(PROBE_INTERVAL, answer()).await;
-            answered.unwrap_or(Ok(()))?;
-        }
-        Ok(())
+        let owner = self.find_owners(address).await?.pop();
+        owner.map_or(Ok(()), |claim| Err(FloatingError::InUse(claim)))
     }
+}
+
+/// Returns the host's fixed addresses, and those of its default routers.
+///
+/// # Errors
+/// Fails if the kernel does not list them.
+pub async fn vital_addresses(netlink: &Netlink) -> io::Result<Vec<IpAddr>> {
+    let own = netlink.addresses().await?.into_iter();
+    let own = own.filter(|own| !own.is_floating).map(|own| own.ip);
+    let routes = netlink.routes().await?.into_iter();
+    let defaults = routes.filter(|route| route.destination.prefix_len() == 0);
+    Ok(own
+        .chain(defaults.filter_map(|route| route.gateway))
+        .collect())
 }

@@ -318,6 +318,14 @@ fn join_fails_only_for_settings_without_which_a_server_cannot_serve() {
     assert_eq!(differences.warnings.len(), 1);
     let differences = compare(vec![key_setting("ba"), port_range("1-2")]);
     assert!(differences.errors.is_empty() && differences.warnings.is_empty());
+
+    let ranges = |value: &str| pb::Setting {
+        name: "--load-balancer-ranges".into(),
+        ..port_range(value)
+    };
+    let joining = settings::for_join(vec![ranges("none")]);
+    let differences = settings::compare_joining(joining, &[ranges("192.0.2.0/28")], "c1");
+    assert_eq!(differences.errors.len(), 1);
 }
 
 #[test]
