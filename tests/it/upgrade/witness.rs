@@ -278,3 +278,28 @@ fn distant_witness_costs_no_latency_and_survives_the_loss_of_each_member() {
         }
     }
 }
+
+#[test]
+#[ignore = "takes a minute"]
+fn floating_address_leaves_a_server_that_reaches_only_the_witness() {
+    let Some(mut site) = Site::new().filter(|_| have("etcdctl")) else {
+        return;
+    };
+    site.install("c1", "server", "--floating-address 192.168.1.100");
+    site.install("c2", "server", "");
+    site.install("far", "server", "--witness");
+    site.wait("c1", "ip address | grep 192.168.1.100");
+    let c2_id = "$(etcdctl member list | awk -F', ' '$3 == \"c2\" {print $1}')";
+    site.run("c1", ". /etc/kontiki/etcdctl.sh");
+    site.run("c1", &format!("etcdctl move-leader {c2_id}"));
+    assert_eq!(site.leader(), "c2");
+    site.run(
+        "c1",
+        "ip address | grep 192.168.1.100 && nft 'add table ip cut; \
+         add chain ip cut in { type filter hook input priority 0; }; \
+         add rule ip cut in ip saddr 192.168.1.12 drop'",
+    );
+    site.wait("c2", "ip address | grep 192.168.1.100");
+    let through_it = "--server https://192.168.1.100:6443 --request-timeout 3s";
+    site.wait(ADMIN, &format!("kubectl {through_it} create namespace a"));
+}

@@ -268,6 +268,7 @@ impl Thread {
             is_serving: !state.fitness.api_url.is_empty() && !state.is_stopping,
             is_ready: problems.all(|problem| problem.cause != problem::NOT_READY),
             is_fit: self.verdict.borrow().unfit_reason.is_none(),
+            is_cut_off: self.reports.is_cut_off_from_leader(),
             closed_address: state.closed_address.clone(),
         }
     }

@@ -67,6 +67,23 @@ impl Reports {
             .unwrap_or(0)
     }
 
+    /// Returns whether this member has no leader, while a peer follows one that sends it no reports.
+    pub(super) fn is_cut_off_from_leader(&self) -> bool {
+        let Some(store) = self.store.upgrade() else {
+            return false;
+        };
+        let (own_id, own_leader) = {
+            let raft = store.status.borrow();
+            (raft.id, raft.leader)
+        };
+        let now = self.env.now_mono();
+        let peers = self.peers.borrow();
+        let is_recent = |(at, _): &&(MonoTime, Vitals)| now.since(*at) <= MAX_REPORT_AGE;
+        let is_heard = |id| id == own_id || peers.get(&id).filter(is_recent).is_some();
+        let mut leaders = peers.values().filter(is_recent).map(|(_, v)| v.leader_id);
+        own_leader.is_none() && leaders.any(|id| id != 0 && !is_heard(MemberId::new(id)))
+    }
+
     /// Returns the members with a recent report, including this one.
     pub(super) fn recent(&self, raft: &RaftStatus) -> Vec<Member> {
         let now = self.env.now_mono();

@@ -24,6 +24,8 @@ pub(crate) const NO_HOLDER: &str = "no-address-holder";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A server that could not add the address leaves it to others for this long.
 const FAILURE_DELAY: Duration = Duration::from_secs(10);
+/// Longer than the other members take to notice that a leader has crashed.
+const CUT_OFF_DELAY: Duration = Duration::from_secs(2);
 /// Time for the API server to close its connections while it can still reach their clients.
 const CLOSE_DELAY: Duration = Duration::from_millis(50);
 
@@ -73,6 +75,8 @@ pub(crate) struct Readiness {
     /// Whether it passes its readiness checks right now. Those fail during every election.
     pub(crate) is_ready: bool,
     pub(crate) is_fit: bool,
+    /// Whether other members follow a leader from which it hears nothing.
+    pub(crate) is_cut_off: bool,
     /// See `ApiHandle::closed_address`.
     pub(crate) closed_address: Option<watch::Sender<Option<IpAddr>>>,
 }
@@ -90,6 +94,7 @@ pub(crate) struct Holder<'a> {
     /// When the address was last renewed, unless it has been removed since.
     renewed: Option<MonoTime>,
     announcements: Schedule,
+    cut_off_since: Option<MonoTime>,
 }
 
 impl<'a> Holder<'a> {
@@ -107,6 +112,7 @@ impl<'a> Holder<'a> {
             is_ours: false,
             renewed: None,
             announcements: Schedule::default(),
+            cut_off_since: None,
         }
     }
 
@@ -155,8 +161,14 @@ impl<'a> Holder<'a> {
         (raft.id, voters.map(|member| member.id).collect())
     }
 
-    fn candidacy(&self, readiness: &Readiness) -> Candidacy {
-        if !readiness.is_serving || self.error.is_some() {
+    fn candidacy(&mut self, readiness: &Readiness) -> Candidacy {
+        // A server that is cut off cannot hear that the leader is fitter, but a witness between the
+        // two would keep granting it the lease.
+        let now = self.now();
+        let since = self.cut_off_since.unwrap_or(now);
+        self.cut_off_since = readiness.is_cut_off.then_some(since);
+        let is_cut_off = readiness.is_cut_off && now.since(since) >= CUT_OFF_DELAY;
+        if !readiness.is_serving || self.error.is_some() || is_cut_off {
             Candidacy::None
         } else if readiness.is_fit && (readiness.is_ready || self.shared.lease.lock().holds()) {
             Candidacy::Fit
