@@ -98,6 +98,10 @@ async fn remove_machine(name: &str, kube: &KubeArgs) -> Result<()> {
     }
     for removed in response.machines {
         match removed.member {
+            Some(_) if removed.role == "witness" => println!(
+                "removed witness {name}. Wipe its disk, which still holds the cluster's data and, \
+                 without --encrypt-ca-keys, its CA keys"
+            ),
             Some(_) => println!(
                 "removed {} {name}. Wipe its disk, which still holds the cluster's CA keys",
                 removed.role

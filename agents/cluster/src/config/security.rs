@@ -443,6 +443,9 @@ impl SecurityArgs {
             "--encrypt-ca-keys needs an --encryption-provider-config that encrypts secrets: make \
              a key their first provider"
         );
+        if self.encrypt_ca_keys {
+            config.ca_key_cipher().reject_plaintext_reloads();
+        }
         Ok(config)
     }
 

@@ -104,7 +104,13 @@ pub async fn run(
     let mut args = server_args(&installer)?;
     let installed = InstalledServer::open(&mut args)?
         .context("the settings do not describe an installed server")?;
-    let pin = CaPin::from_pem(installed.cas().cert(CaKind::Api))?;
+    let cas = installed.cas();
+    ensure!(
+        !(args.machine.witness && cas.encrypted_from.is_some() && cas.has_keys()),
+        "this server has the CA keys, which a witness of this cluster must not have: remove the \
+         machine, run `kontiki ca rotate`, and join it again with --witness"
+    );
+    let pin = CaPin::from_pem(cas.cert(CaKind::Api))?;
     ensure!(
         installer
             .token

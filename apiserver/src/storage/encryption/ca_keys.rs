@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kontiki_base::kv::{KeyValue, KvError, PutReq};
@@ -26,13 +27,18 @@ impl CaKeyCipher {
             .map_err(|error| KvError::Internal(error.to_string()))
     }
 
-    /// Returns whether [`Self::encrypt`] changes nothing, because Secrets are not encrypted.
+    /// From now on, keeps the current providers if the file changes to ones that write plaintext.
+    pub fn reject_plaintext_reloads(&self) {
+        self.0.must_encrypt_ca_keys.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns whether [`Self::encrypt`] fails, because Secrets are not encrypted.
     pub fn writes_plaintext(&self) -> bool {
         self.0.providers().writes_plaintext(Self::KEY.as_bytes())
     }
 
     /// # Errors
-    /// Fails if a KMS plugin does.
+    /// Fails if a KMS plugin does, or if Secrets are not encrypted.
     pub async fn encrypt(&self, value: Bytes) -> Result<Bytes, KvError> {
         let mut put = PutReq {
             key: Self::KEY.into(),
@@ -53,5 +59,33 @@ impl CaKeyCipher {
         };
         self.0.decrypt(&mut kv).await?;
         Ok(kv.value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: &str = "{aesgcm: {keys: [{name: one, secret: MDEyMzQ1Njc4OWFiY2RlZg==}]}}";
+
+    #[tokio::test]
+    async fn ca_keys_are_never_written_in_plaintext() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let write = |providers: &str| {
+            let header = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration";
+            let resources = format!("[{{resources: [secrets], providers: [{providers}]}}]");
+            std::fs::write(&file, format!("{header}\nresources: {resources}")).unwrap();
+        };
+        write(KEY);
+        let open = || CaKeyCipher::open(Some(file.path().into())).unwrap();
+        let (with_flag, without_flag) = (open(), open());
+        with_flag.reject_plaintext_reloads();
+        write(&format!("{{identity: {{}}}}, {KEY}"));
+
+        let error = with_flag.0.reload().await.unwrap_err().to_string();
+        assert!(error.contains("must stay encrypted"), "{error}");
+        assert_ne!(with_flag.encrypt("key".into()).await.unwrap(), "key");
+        without_flag.0.reload().await.unwrap();
+        without_flag.encrypt("key".into()).await.unwrap_err();
     }
 }

@@ -15,7 +15,11 @@ use prometheus_client::registry::Registry;
 use super::error::EncryptionError;
 use super::providers::{KeyNames, Providers, is_encrypted};
 use crate::error::ConfigError;
+use crate::storage::keys::CA_KEYS_KEY;
 use crate::util::config_file::{self, ReloadedFile};
+
+const CA_KEYS_NEED_A_KEY: &str =
+    "the CA keys must stay encrypted: make a key the first provider for secrets";
 
 #[derive(Default)]
 pub(crate) struct Keyring {
@@ -25,6 +29,8 @@ pub(crate) struct Keyring {
     providers: RwLock<Arc<Providers>>,
     /// Some value may not be encrypted with its current write key.
     pub(super) needs_rewrite: AtomicBool,
+    /// The server could not restart with a file that leaves the CA keys in plaintext.
+    pub(super) must_encrypt_ca_keys: AtomicBool,
     /// 1 if the last full scan left every value under its current write key.
     pub(super) settled: Gauge,
     pub(super) kms_health: DependencyHealth,
@@ -48,6 +54,7 @@ impl Keyring {
             file: file.map(ReloadedFile::new),
             kms_health: DependencyHealth::default(),
             needs_rewrite: true.into(),
+            must_encrypt_ca_keys: false.into(),
             settled: Gauge::default(),
         })
     }
@@ -77,6 +84,11 @@ impl Keyring {
         let text = file.read().await?;
         if text != *current_text {
             let providers = parse_config(&file.path, &text)?;
+            if self.must_encrypt_ca_keys.load(Ordering::SeqCst)
+                && providers.writes_plaintext(CA_KEYS_KEY.as_bytes())
+            {
+                return Err(ConfigError::within(file.path.display(), CA_KEYS_NEED_A_KEY).into());
+            }
             providers.refresh().await?;
             *self.providers.write() = providers;
             *current_text = text;
@@ -87,6 +99,9 @@ impl Keyring {
     }
 
     pub(crate) async fn encrypt(&self, put: &mut PutReq) -> Result<(), KvError> {
+        if put.key == CA_KEYS_KEY && self.providers().writes_plaintext(&put.key) {
+            return Err(KvError::Internal(CA_KEYS_NEED_A_KEY.into()));
+        }
         if self.is_enabled() && !put.ignore_value {
             let encrypted = self.providers().encrypt(&put.key, &put.value).await;
             put.value = encrypted.map_err(|error| {
