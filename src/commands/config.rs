@@ -1,16 +1,36 @@
 //! `kontiki config check`: validates a configuration file and explains its settings.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Arg;
-use kontiki_cluster::config::check::check_server_files;
+use kontiki_cluster::config::check::{check_server_files, check_startup_files};
 use kontiki_cluster::config::file::{ConfigFile, SECTIONS, Settings};
 use yaml_serde::Value;
 
 use super::cli::{Command, ConfigCommand};
 use super::run_or_install::RunOrInstall;
 use super::{parse, settings};
+
+/// Fails if an installed service could not start with the configuration file at `path`.
+pub(crate) async fn check_startup(path: &Path) -> Result<()> {
+    let file = ConfigFile::read(path)?;
+    for section in SECTIONS {
+        let settings = file.section(section);
+        let Some(settings) = settings.filter(|settings| settings.contains_key("installed")) else {
+            continue;
+        };
+        if let Command::Server(RunOrInstall::Run(args)) =
+            parse::from_settings(section, settings, &file.path)?
+        {
+            let location = || format!("{}: {section}", path.display());
+            kontiki_cluster::lifecycle::installed::validate_args(&args).with_context(location)?;
+            check_startup_files(&args).await.with_context(location)?;
+        }
+    }
+    Ok(())
+}
 
 /// Runs the command. The output is itself a valid configuration file.
 pub(crate) async fn run(command: &ConfigCommand) -> Result<()> {

@@ -19,8 +19,8 @@ pub(crate) enum UpgradeCommand {
     /// Upgrade all servers, witnesses and nodes to a release, one machine at a time
     ///
     /// Each machine verifies the release with its --release-key. A machine that does not become
-    /// healthy is rolled back, and the upgrade stops. If this command is interrupted, the servers
-    /// continue: repeat it to follow them.
+    /// healthy is rolled back, and the upgrade stops. If this command is interrupted after its
+    /// upload, the servers continue: repeat it to follow them.
     Apply(command::ApplyArgs),
     /// Show each machine's version, what keeps it from being upgraded, and the latest upgrade
     Status {
@@ -38,7 +38,10 @@ pub(crate) enum UpgradeCommand {
     },
     /// Print this binary's version and data format, for the version that it may replace
     #[command(hide = true)]
-    Inspect,
+    Inspect {
+        /// Fail if the services could not start with this configuration file
+        config: PathBuf,
+    },
     /// Switch this machine to its new binary, and roll back if that fails. Run by systemd
     #[command(hide = true)]
     Supervise { state_dir: PathBuf },
@@ -70,7 +73,10 @@ impl UpgradeCommand {
             Self::Apply(args) => command::apply(&args).await,
             Self::Status { kube, output } => Box::pin(command::status(&kube, output)).await,
             Self::Cancel { kube, output } => Box::pin(command::cancel(&kube, output)).await,
-            Self::Inspect => print_json(&Inspection::of_this_binary()),
+            Self::Inspect { config } => {
+                Box::pin(super::config::check_startup(&config)).await?;
+                print_json(&Inspection::of_this_binary())
+            }
             Self::Supervise { state_dir } => supervisor::run(&state_dir).await,
             Self::Plan {
                 kube,

@@ -151,6 +151,16 @@ fn every_obstacle_has_a_clear_outcome() {
         ADMIN,
         &format!("make-release /mnt/new {NEW}; make-release /mnt/old {OLD}"),
     );
+    // Neither binary could start with this setting.
+    site.run(
+        "c1",
+        "sed -i '/^server:/a\\  unknown: 1' /etc/kontiki/config.yaml",
+    );
+    site.fails_with(
+        "kontiki upgrade apply /mnt/new",
+        "The machine was not changed",
+    );
+    site.run("c1", "sed -i '/^  unknown: 1/d' /etc/kontiki/config.yaml");
     site.run(
         ADMIN,
         "python3 -m http.server -b 127.0.0.1 -d /mnt 8000 &>/dev/null &",
@@ -312,7 +322,10 @@ fn upgrade_continues_after_power_cuts_and_without_its_command() {
             ADMIN,
             "kontiki upgrade apply /mnt/new &>first.log & first=$!",
         );
-        site.wait(ADMIN, "grep -q '^.1/5' first.log && kill -9 $first && ! wait $first");
+        site.wait(
+            ADMIN,
+            "grep -q '^.1/5' first.log && kill -9 $first && ! wait $first",
+        );
         // The leader fails in the witness's turn.
         cut_power(site, "c1", "ls /run/manual/c3/bin/.kontiki.new");
         cut_power(site, "w2", "ls /var/lib/kontiki/upgrade/*.gz");

@@ -35,6 +35,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 /// Servers of an earlier version reject every request.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// A package manager can be too slow to respond while the machine boots.
+const PACKAGE_QUERY_INTERVAL: Duration = Duration::from_secs(600);
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the value of `Description::upgrade_turn` in the turn of a server or an agent.
@@ -78,6 +80,8 @@ struct Updater<'a, S> {
     reported: Option<(pb::Binary, u64)>,
     /// The result of asking the package managers, which is too slow to repeat often.
     package_obstacle: Option<String>,
+    /// When to ask them. `None` once they have found no obstacle.
+    next_package_query: Option<Instant>,
     /// Whether this process has dealt with what an interrupted one left behind.
     has_resumed: bool,
 }
@@ -89,12 +93,9 @@ pub(crate) async fn run<S: Service>(service: &S, notice: watch::Receiver<Notice>
         notice,
         reported: None,
         package_obstacle: None,
+        next_package_query: Some(Instant::now()),
         has_resumed: false,
     };
-    if let Ok(installation) = Installation::of_this_service(S::SECTION) {
-        let checked = installation.check_not_packaged().await;
-        updater.package_obstacle = checked.err().map(|error| format!("{error:#}"));
-    }
     let mut retry_delay = BUSY_INTERVAL;
     loop {
         let delay = match Box::pin(updater.reconcile()).await {
@@ -168,6 +169,7 @@ impl<S: Service> Updater<'_, S> {
     async fn reconcile(&mut self) -> Result<Duration> {
         let installation = Installation::of_this_service(S::SECTION);
         if let Ok(installation) = &installation {
+            self.query_packages(installation).await;
             match Trial::read(&installation.state_dir())? {
                 Some(trial) if trial.sections.iter().any(|name| name == S::SECTION) => {
                     self.attend(&trial).await?;
@@ -186,6 +188,18 @@ impl<S: Service> Updater<'_, S> {
             self.take_turn(installation).await?;
         }
         Ok(IDLE_INTERVAL)
+    }
+
+    async fn query_packages(&mut self, installation: &Installation) {
+        if self
+            .next_package_query
+            .is_some_and(|at| at <= Instant::now())
+        {
+            let checked = installation.check_not_packaged().await;
+            let retry_at = Instant::now() + PACKAGE_QUERY_INTERVAL;
+            self.next_package_query = checked.is_err().then_some(retry_at);
+            self.package_obstacle = checked.err().map(|error| format!("{error:#}"));
+        }
     }
 
     fn is_shared(installation: &Installation) -> bool {

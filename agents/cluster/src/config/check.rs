@@ -18,9 +18,9 @@ pub fn load_static_tokens(path: &Path) -> Result<Vec<StaticToken>> {
         .with_context(|| format!("{} is not a valid token file", path.display()))
 }
 
-/// Loads every file that the settings in `config_file` name, as the server would, and tries the
-/// backup location. The cluster's own certificates need not exist yet.
-pub async fn check_server_files(args: &ServerArgs, config_file: &Path) -> Result<()> {
+/// Loads every file that the settings name, as the server would. The cluster's own certificates need
+/// not exist yet.
+pub async fn check_startup_files(args: &ServerArgs) -> Result<()> {
     args.node_monitor.validate()?;
     if let Some(path) = &args.token_auth_file {
         load_static_tokens(path)?;
@@ -30,7 +30,12 @@ pub async fn check_server_files(args: &ServerArgs, config_file: &Path) -> Result
         args.security
             .check_files(&args.member.data_dir.join(PKI_DIR)),
     )
-    .await?;
+    .await
+}
+
+/// Like [`check_startup_files`], and also tries the backup location in `config_file`.
+pub async fn check_server_files(args: &ServerArgs, config_file: &Path) -> Result<()> {
+    check_startup_files(args).await?;
     if let Some(backups) = args.backups() {
         let env_file = args.tls.installed.then(|| server_env_file(config_file));
         Box::pin(check_target(&backups, env_file.as_deref())).await?;

@@ -607,7 +607,11 @@ impl Machines for MachinesService {
 
     async fn list(&self, request: Request<Nothing>) -> RpcResult<pb::ListResponse> {
         require_admin(request)?;
-        self.list_response(self.list_machines().await?).await
+        let observations = self.records.0.membership.observations(true);
+        let (machines, (observed, _)) = tokio::join!(self.list_machines(), observations);
+        let mut response = self.list_response(machines?).await?;
+        response.get_mut().warnings = super::upgrade::describe_sick_members(&observed);
+        Ok(response)
     }
 
     async fn remove(&self, request: Request<pb::RemoveRequest>) -> RpcResult<pb::ListResponse> {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::checksums::OWN_VERSION;
 use super::installation::Installation;
+use crate::host::paths::CONFIG_PATH;
 
 /// The path of the binary in a release's archive.
 const BINARY_IN_ARCHIVE: &str = "bin/kontiki";
@@ -87,9 +88,11 @@ fn unpack(archive: &Path, target: &Path) -> Result<()> {
     bail!("the archive has no {BINARY_IN_ARCHIVE}")
 }
 
-async fn inspect(binary: &Path) -> Result<Inspection> {
+/// The binary fails if it could not start with the configuration file.
+async fn inspect(binary: &Path, config: &Path) -> Result<Inspection> {
     let mut command = tokio::process::Command::new(binary);
-    command.args(["upgrade", "inspect"]).kill_on_drop(true);
+    command.args(["upgrade", "inspect"]).arg(config);
+    command.kill_on_drop(true);
     let output = tokio::time::timeout(INSPECT_TIMEOUT, command.output())
         .await
         .ok()
@@ -115,7 +118,9 @@ pub(crate) async fn stage(installation: &Installation, archive: &Path) -> Result
     tokio::task::spawn_blocking(move || unpack(&paths[0], &paths[1]))
         .await?
         .with_context(|| format!("cannot unpack the new binary as {}", staged.display()))?;
-    inspect(&staged).await.context("cannot use the new binary")
+    let config = installation.prefix.join(CONFIG_PATH);
+    let inspection = inspect(&staged, &config).await;
+    inspection.context("cannot use the new binary")
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `kontiki upgrade apply`, `status` and `cancel`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -81,7 +81,8 @@ async fn get_upgrade(
         .await
 }
 
-async fn ready_nodes(kube: &KubeArgs) -> Result<BTreeSet<String>> {
+/// Returns the version of Kontiki that each ready node runs, which is empty for a kubelet.
+async fn ready_nodes(kube: &KubeArgs) -> Result<BTreeMap<String, String>> {
     let nodes = kube
         .connect()?
         .get("/api/v1/nodes")
@@ -92,9 +93,12 @@ async fn ready_nodes(kube: &KubeArgs) -> Result<BTreeSet<String>> {
         conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
     };
     let nodes = list_at(&nodes, &["items"]).iter().filter(is_ready);
-    Ok(nodes
-        .map(|node| str_at(node, &["metadata", "name"]).into())
-        .collect())
+    let with_version = |node| {
+        let kubelet_version = str_at(node, &["status", "nodeInfo", "kubeletVersion"]);
+        let (_, version) = kubelet_version.split_once("+kontiki-").unwrap_or_default();
+        (str_at(node, &["metadata", "name"]).into(), version.into())
+    };
+    Ok(nodes.map(with_version).collect())
 }
 
 fn state_name(upgrade: &Upgrade) -> String {
@@ -148,17 +152,27 @@ impl ApplyArgs {
             .await?;
         plan::check_members(&cluster, &release.version.to_string(), &plan::INSTALLED)?;
         let members = plan::upgrade_order(&cluster);
-        // A member that was rolled back by hand has left the report of its later version.
-        for machine in machines
-            .iter_mut()
-            .filter(|machine| machine.role != "agent")
-        {
+        let nodes = ready_nodes(&self.kube).await?;
+        // A machine that was rolled back by hand has left the report of its later version.
+        for machine in machines.iter_mut() {
             let member = members.iter().find(|(name, _)| *name == machine.name);
-            machine
-                .binary
-                .take_if(|binary| member.is_none_or(|(_, m)| m.version != binary.version));
+            machine.binary.take_if(|binary| {
+                if machine.role == "agent" {
+                    let version = nodes.get(&machine.name);
+                    version.is_some_and(|version| *version != binary.version)
+                } else {
+                    member.is_none_or(|(_, member)| member.version != binary.version)
+                }
+            });
         }
-        preflight::check(machines, &ready_nodes(&self.kube).await?, spec, release)?;
+        preflight::check(machines, &nodes.into_keys().collect(), spec, release)?;
+        let is_skipped = |m: &&MachineBinary| m.role == "server" && self.skip.contains(&m.name);
+        if let Some(server) = machines.iter().find(is_skipped) {
+            self.output.progress(format_args!(
+                "warning: no node may stay newer than a server, so upgrade {} soon",
+                server.name
+            ));
+        }
         if let Some(warning) = plan::outage_warning(members.len()) {
             self.output.progress(warning);
         }
@@ -214,11 +228,10 @@ impl ApplyArgs {
                     return Ok(active.id);
                 }
             }
-            None => {
-                self.check(client, &mut status.machines, (&spec, &release))
-                    .await?
-            }
+            None => {}
         }
+        self.check(client, &mut status.machines, (&spec, &release))
+            .await?;
         let archives = self
             .fetch_archives(&location, &status.machines, (&spec, &release))
             .await?;
@@ -347,6 +360,9 @@ pub async fn status(kube: &KubeArgs, output: OutputArgs) -> Result<()> {
             State::Running => describe_turn(upgrade)
                 .map(|line| format!(": {line}"))
                 .unwrap_or_default(),
+            State::Uploading => ": if that command has ended, repeat it or run `kontiki upgrade \
+                                 cancel`"
+                .into(),
             _ => String::new(),
         };
         let state = state_name(upgrade);

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::order;
 use super::record::{UpgradeRecord, open_turn, stop};
+use super::sickness::describe_sick_members;
 use crate::lifecycle::records::{Records, Stored};
 use crate::release::checksums::Release;
 
@@ -25,6 +26,10 @@ pub(super) async fn check_cluster(records: &Records) -> Result<()> {
         let name = &member.name;
         ensure!(reachable.contains(&member.id), "{name} is unreachable");
         ensure!(!member.learner, "{name} is still catching up");
+    }
+    let (observed, _) = membership.observations(true).await;
+    if let Some(sickness) = describe_sick_members(&observed).pop() {
+        bail!("{sickness}");
     }
     if let Some(server) = records
         .servers()
@@ -41,9 +46,13 @@ fn describe_stall(turn: &Turn, limit: Duration) -> String {
     let Turn { name, detail, .. } = turn;
     match turn.phase() {
         Phase::Waiting => format!("{name} could not restart within {limit:?}: {detail}"),
-        _ => format!(
+        _ if turn.role == "agent" => format!(
             "{name} has not reported any progress for {limit:?}: check that it is running, or \
              leave it out with --skip {name}"
+        ),
+        _ => format!(
+            "{name} has not reported any progress for {limit:?}: bring it back, or run `kontiki \
+             machine remove {name}`"
         ),
     }
 }
@@ -68,7 +77,13 @@ impl Coordinator {
             return Ok(());
         }
         let spec = upgrade.spec.clone().unwrap_or_default();
-        if let Some(turn) = open_turn(&upgrade) {
+        let mut turn = open_turn(&upgrade);
+        if let Some(open) = turn
+            && record.is_removed_node(open).await?
+        {
+            turn = None;
+        }
+        if let Some(turn) = turn {
             let trial = u64::from(spec.timeout_seconds) + u64::from(spec.min_ready_seconds);
             let limit = GRACE_PERIOD + Duration::from_secs(trial);
             if self.time_without_progress(upgrade.id, turn) <= limit {

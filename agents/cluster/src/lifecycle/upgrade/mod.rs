@@ -13,6 +13,7 @@
 //! - `member`: runs those two, and the member's own updater.
 //! - `preflight`: finds the machines that would fail, before anything is changed.
 //! - `upload`: sends the archives to the servers.
+//! - `sickness`: the members on which a quorum must not depend.
 //! - `command`: `kontiki upgrade apply`, `status` and `cancel`.
 
 mod archives;
@@ -24,7 +25,9 @@ mod plan;
 mod preflight;
 mod record;
 mod service;
+mod sickness;
 mod upload;
 
 pub use member::MemberUpgrades;
 pub use plan::{INSTALLED, Instructions, STARTED_WITH_FLAGS, list_members, plan, upgrade_order};
+pub(crate) use sickness::describe_sick_members;

@@ -5,6 +5,7 @@ use kontiki_base::format::{FORMAT_KEY, INITIAL_FORMAT};
 use kontiki_proto::machine::{ListResponse, Machine, Member};
 use kontiki_store::snapshot::fetch::RemoteStore;
 
+use super::sickness::describe_sick_members;
 use crate::lifecycle::data_format::ensure_readable;
 use crate::lifecycle::membership::has_quorum_without;
 
@@ -60,7 +61,7 @@ pub async fn list_members(remote: &RemoteStore) -> Result<ListResponse> {
     Ok(ListResponse {
         machines: machines.collect(),
         format,
-        warnings: Vec::new(),
+        warnings: describe_sick_members(&observed),
     })
 }
 
@@ -86,6 +87,8 @@ pub(super) fn check_members(
     if !members.iter().any(|(_, member)| member.leads) {
         blockers.push("the cluster has no leader".to_owned());
     }
+    let sick = cluster.warnings.iter();
+    blockers.extend(sick.map(|sickness| format!("{sickness}: see `kontiki status`")));
     for (name, member) in &members {
         if !member.answers {
             blockers.push(format!(
@@ -107,7 +110,7 @@ pub(super) fn check_members(
     other_versions.dedup();
     if other_versions.len() > 1 {
         blockers.push(format!(
-            "members run versions {}: finish that upgrade first",
+            "members run versions {}: finish that upgrade first, or roll it back",
             other_versions.join(" and ")
         ));
     }

@@ -85,6 +85,16 @@ impl UpgradeRecord {
         }
     }
 
+    /// Returns whether the turn is that of a node that has left the cluster since.
+    pub(super) async fn is_removed_node(&self, turn: &Turn) -> Result<bool, KvError> {
+        if turn.role != "agent" {
+            return Ok(false);
+        }
+        let key = format!("{NODES_PREFIX}{}", turn.name);
+        let identity = self.records.get_bytes(&key, Consistency::Serializable);
+        Ok(identity.await?.is_none())
+    }
+
     /// Lists the members and the nodes.
     pub(super) async fn machines(&self) -> Result<Vec<MachineBinary>, KvError> {
         let records = &self.records;
