@@ -1,6 +1,6 @@
 //! `kontiki upgrade`: upgrades a cluster one machine at a time, or prints the steps for that.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
@@ -68,13 +68,14 @@ pub(crate) enum UpgradeCommand {
 }
 
 impl UpgradeCommand {
-    pub(crate) async fn run(self) -> Result<()> {
+    /// `check_config` fails if the services could not start with a configuration file.
+    pub(crate) async fn run(self, check_config: impl AsyncFn(&Path) -> Result<()>) -> Result<()> {
         match self {
             Self::Apply(args) => command::apply(&args).await,
             Self::Status { kube, output } => Box::pin(command::status(&kube, output)).await,
             Self::Cancel { kube, output } => Box::pin(command::cancel(&kube, output)).await,
             Self::Inspect { config } => {
-                Box::pin(super::config::check_startup(&config)).await?;
+                Box::pin(check_config(&config)).await?;
                 print_json(&Inspection::of_this_binary())
             }
             Self::Supervise { state_dir } => supervisor::run(&state_dir).await,
