@@ -514,8 +514,8 @@ fn format_upgrade_waits_for_all_members_and_blocks_older_binaries() {
     );
 
     // Raise the format as a newer version would. The server may exit before it responds.
-    c1.run(&format!("etcdctl {store_flags} put /kontiki/format 3"));
-    c1.wait_for_output("cat log", "has format 3");
+    c1.run(&format!("etcdctl {store_flags} put /kontiki/format 99"));
+    c1.wait_for_output("cat log", "has format 99");
     c1.kill();
     assert_fails_with(
         c1.run("kontiki server --config etc/kontiki/config.yaml"),
