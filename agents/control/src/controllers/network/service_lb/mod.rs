@@ -98,8 +98,6 @@ fn is_relevant(service: &Service) -> bool {
 pub fn reconcile(input: &Input<'_>) -> Plan {
     let state = input.state;
     let mut plan = Plan::empty();
-    // A failed write for one Service must not block the others.
-    plan.independent = true;
     let node_statuses = state.nodes.all().filter_map(|node| node.status.as_ref());
     let node_ips: BTreeSet<&str> = node_statuses
         .flat_map(|status| status.addresses.iter().flatten())
@@ -126,6 +124,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         plan.actions
             .extend(status::update(service, addresses, input.now));
     }
+    // A failed write for one Service must not block the others.
+    plan.independent = !plan.actions.is_empty();
     plan
 }
 
