@@ -248,7 +248,7 @@ impl Holder<'_> {
         let family = IpFamily::of(address);
         let announcer = match self.announcers.entry((held.device, family)) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(Announcer::open(held.device, family)?),
+            Entry::Vacant(entry) => entry.insert(Announcer::open(held.device, family).await?),
         };
         if now >= held.next_renewal {
             // After a pause, another node may hold the address. It answers an announcement at once.

@@ -18,6 +18,7 @@ use nix::sys::socket::{LinkAddr, SockaddrStorage, bind, getsockname};
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
+use super::blocking;
 use super::netlink::MacAddress;
 
 const ETHERNET_HEADER_BYTES: usize = 14;
@@ -89,10 +90,8 @@ pub struct Announcer {
 impl Announcer {
     /// # Errors
     /// Fails without `CAP_NET_RAW`, and if the device does not exist.
-    pub fn open(device: u32, family: IpFamily) -> io::Result<Self> {
-        let interfaces = nix::ifaddrs::getifaddrs()?;
-        let links = interfaces.filter_map(|found| found.address?.as_link_addr().copied());
-        let links = Vec::from_iter(links);
+    pub async fn open(device: u32, family: IpFamily) -> io::Result<Self> {
+        let links = blocking::run(list_links).await?;
         let link = links.iter().find(|link| link.ifindex() == device as usize);
         let link = link.ok_or(Errno::ENODEV)?;
         let protocol = Protocol::from(i32::from(ethertype(family).to_be()));
@@ -147,6 +146,12 @@ impl Announcer {
             }
         }
     }
+}
+
+fn list_links() -> io::Result<Vec<LinkAddr>> {
+    let interfaces = nix::ifaddrs::getifaddrs()?;
+    let links = interfaces.filter_map(|found| found.address?.as_link_addr().copied());
+    Ok(links.collect())
 }
 
 const fn ethertype(family: IpFamily) -> u16 {

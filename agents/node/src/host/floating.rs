@@ -109,7 +109,7 @@ impl Interface {
     /// # Errors
     /// Fails without `CAP_NET_RAW`, and if the link goes down.
     pub async fn find_owners(&self, address: IpAddr) -> io::Result<Vec<Claim>> {
-        let announcer = Announcer::open(self.device, IpFamily::of(address))?;
+        let announcer = Announcer::open(self.device, IpFamily::of(address)).await?;
         let mut owners = BTreeMap::new();
         for _ in 0..PROBE_COUNT {
             announcer.probe(address)?;

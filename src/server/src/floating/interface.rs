@@ -63,7 +63,7 @@ impl SystemInterface {
         }
         let netlink = Netlink::connect()?;
         let interface = floating::Interface::find(&netlink, self.address, None).await?;
-        let announcer = Announcer::open(interface.device, IpFamily::of(self.address))?;
+        let announcer = Announcer::open(interface.device, IpFamily::of(self.address)).await?;
         self.remove().await?;
         self.link = Some(Link {
             netlink,
