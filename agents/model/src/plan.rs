@@ -7,12 +7,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
 use serde_json::Value;
 
 use crate::cluster_state::ScaleSource;
 use crate::kind::Kind;
+use crate::meta;
 
 /// The actions of one reconcile, and an optional delayed requeue.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -200,6 +202,27 @@ pub enum Action {
 }
 
 impl Action {
+    /// Returns the action that records an event about an object.
+    pub fn event(
+        kind: Kind,
+        object: &ObjectMeta,
+        event_type: EventType,
+        reason: &'static str,
+        message: impl Into<String>,
+    ) -> Self {
+        let regarding = Regarding {
+            kind,
+            key: meta::key(object),
+            uid: meta::uid(object),
+        };
+        Self::Event {
+            regarding,
+            event_type,
+            reason,
+            message: message.into(),
+        }
+    }
+
     /// Returns the kind that the action writes to, or `None` for an event.
     pub fn kind(&self) -> Option<Kind> {
         match self {

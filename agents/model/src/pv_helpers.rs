@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cluster_state::ClusterState;
 use crate::kind::Kind;
-use crate::plan::{Action, EventType, PatchType, Precondition, Regarding};
+use crate::plan::{Action, PatchType, Precondition};
 use crate::{meta, quantity, selector};
 
 /// PVC annotation: both the PV and the PVC record the binding.
@@ -190,27 +190,6 @@ pub fn is_accessible_from(node: &Node, pv: &PersistentVolume) -> bool {
         .as_ref()
         .and_then(|s| s.node_affinity.as_ref()?.required.as_ref());
     affinity.is_none_or(|required| selector::matches_node_selector(required, node))
-}
-
-/// Returns the action that records an event about an object.
-pub fn event_action(
-    kind: Kind,
-    object: &ObjectMeta,
-    event_type: EventType,
-    reason: &'static str,
-    message: impl Into<String>,
-) -> Action {
-    let regarding = Regarding {
-        kind,
-        key: meta::key(object),
-        uid: meta::uid(object),
-    };
-    Action::Event {
-        regarding,
-        event_type,
-        reason,
-        message: message.into(),
-    }
 }
 
 /// Returns a merge patch that applies only if the object's UID and resource version are unchanged.

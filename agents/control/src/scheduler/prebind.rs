@@ -23,8 +23,8 @@ use crate::controllers::storage::binder::bind_volume_to_claim;
 use crate::controllers::storage::pod_pvcs;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{EventType, Plan};
-use crate::pv_helpers::{SELECTED_NODE, event_action, is_bound, patch_if_unchanged, volume_name};
+use crate::plan::{Action, EventType, Plan};
+use crate::pv_helpers::{SELECTED_NODE, is_bound, patch_if_unchanged, volume_name};
 
 /// The default of kube-scheduler's `bindTimeoutSeconds`.
 const BIND_TIMEOUT: Duration = Duration::from_mins(10);
@@ -121,7 +121,7 @@ pub fn plan_prebind(pod: &Arc<Pod>, node: &str, snapshot: &mut Snapshot) -> Opti
     }
     if awaits_devices && !actions.is_empty() {
         let message = format!("waiting until the pod's devices are ready on node {node}");
-        actions.push(event_action(
+        actions.push(Action::event(
             Kind::Pod,
             &pod.metadata,
             EventType::Normal,

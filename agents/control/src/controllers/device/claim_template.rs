@@ -17,7 +17,7 @@ use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, Plan, Precondition};
-use crate::pv_helpers::{event_action, patch_status};
+use crate::pv_helpers::patch_status;
 use crate::{meta, name};
 
 pub const CONTROLLER: Controller = Controller {
@@ -148,7 +148,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let pod_meta = &pod.metadata;
     let mut claim_statuses = Vec::new();
     let warn = |message: String| {
-        event_action(
+        Action::event(
             Kind::Pod,
             pod_meta,
             EventType::Warning,

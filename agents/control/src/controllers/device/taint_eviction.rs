@@ -17,7 +17,6 @@ use crate::dra::taints::EVICTION_REASON;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan};
-use crate::pv_helpers::event_action;
 
 pub const CONTROLLER: Controller = Controller {
     name: "device-taint-eviction-controller",
@@ -139,5 +138,5 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
 
 fn event(pod: &Pod, message: &str) -> Action {
     let reason = "DeviceTaintManagerEviction";
-    event_action(Kind::Pod, &pod.metadata, EventType::Normal, reason, message)
+    Action::event(Kind::Pod, &pod.metadata, EventType::Normal, reason, message)
 }

@@ -21,7 +21,7 @@ use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
-use crate::plan::{Action, EventType, Plan, Regarding};
+use crate::plan::{Action, EventType, Plan};
 use crate::proxy::cidr::parse_legacy_address;
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -184,18 +184,14 @@ fn group_endpoints(endpoints: &Endpoints, plan: &mut Plan) -> BTreeMap<GroupKey,
         }
     }
     let mut warn = |count: usize, reason, message: String| {
-        let regarding = Regarding {
-            kind: Kind::Endpoints,
-            key: meta::key(&endpoints.metadata),
-            uid: meta::uid(&endpoints.metadata),
-        };
         if count > 0 {
-            plan.push(Action::Event {
-                regarding,
-                event_type: EventType::Warning,
+            plan.push(Action::event(
+                Kind::Endpoints,
+                &endpoints.metadata,
+                EventType::Warning,
                 reason,
                 message,
-            });
+            ));
         }
     };
     warn(

@@ -17,7 +17,7 @@ use crate::controllers::pods::{conditions_with, force_delete, status_patch};
 use crate::failover::{self, FAILED_OVER, FailoverLease};
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, Plan, Regarding};
+use crate::plan::{Action, EventType, Plan};
 
 /// `min_interval` limits the write rate when a node that is considered lost keeps taking its lease
 /// back.
@@ -131,15 +131,11 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
 }
 
 fn warning_event(pod: &Pod, reason: &'static str, message: String) -> Action {
-    let regarding = Regarding {
-        kind: Kind::Pod,
-        key: meta::key(&pod.metadata),
-        uid: meta::uid(&pod.metadata),
-    };
-    Action::Event {
-        regarding,
-        event_type: EventType::Warning,
+    Action::event(
+        Kind::Pod,
+        &pod.metadata,
+        EventType::Warning,
         reason,
         message,
-    }
+    )
 }

@@ -17,7 +17,7 @@ use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, PatchType, Plan, Regarding};
+use crate::plan::{Action, EventType, PatchType, Plan};
 
 const MAX_NODES_PER_PLAN: usize = 200;
 
@@ -92,20 +92,18 @@ fn assign(node: &Node, cidrs: &[String]) -> Action {
 }
 
 fn not_available(node: &Node) -> Action {
-    Action::Event {
-        regarding: Regarding {
-            kind: Kind::Node,
-            key: meta::key(&node.metadata),
-            uid: meta::uid(&node.metadata),
-        },
-        event_type: EventType::Normal,
-        reason: "CIDRNotAvailable",
-        message: format!(
-            "Node {} status is now: CIDRNotAvailable. Every pod CIDR in the cluster CIDR belongs \
+    let message = format!(
+        "Node {} status is now: CIDRNotAvailable. Every pod CIDR in the cluster CIDR belongs \
              to another node; delete the Nodes that no longer exist",
-            meta::name(&node.metadata)
-        ),
-    }
+        meta::name(&node.metadata)
+    );
+    Action::event(
+        Kind::Node,
+        &node.metadata,
+        EventType::Normal,
+        "CIDRNotAvailable",
+        message,
+    )
 }
 
 /// A cluster CIDR, divided into blocks with the prefix length `mask`.

@@ -22,7 +22,7 @@ use crate::controllers::input::Input;
 use crate::controllers::pods::status_patch;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, PatchType, Plan, Regarding};
+use crate::plan::{Action, EventType, PatchType, Plan};
 use crate::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
 
 /// The conditions that a node reports itself. They become Unknown when it is unresponsive.
@@ -417,17 +417,13 @@ fn mark_unknown(node: &Node, now: WallMs, plan: &mut Plan) -> bool {
 
 fn not_ready_event(node: &Node, message: String) -> Action {
     // Upstream's node events carry the node's name in place of a UID. This event carries the UID.
-    let regarding = Regarding {
-        kind: Kind::Node,
-        key: meta::key(&node.metadata),
-        uid: meta::uid(&node.metadata),
-    };
-    Action::Event {
-        regarding,
-        event_type: EventType::Normal,
-        reason: "NodeNotReady",
+    Action::event(
+        Kind::Node,
+        &node.metadata,
+        EventType::Normal,
+        "NodeNotReady",
         message,
-    }
+    )
 }
 
 /// Adds and removes the taints that follow from the node's conditions. Other taints are left

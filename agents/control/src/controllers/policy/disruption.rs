@@ -24,7 +24,7 @@ use crate::controllers::scale::{self, ScaleError};
 use crate::intstr::scaled_value;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
-use crate::plan::{Action, EventType, PatchType, Plan, Precondition, Regarding};
+use crate::plan::{Action, EventType, PatchType, Plan, Precondition};
 use crate::selector;
 
 /// How long a pod in `status.disruptedPods` counts as evicted. If it has not been deleted by then,
@@ -229,17 +229,7 @@ type PendingEvent = (EventType, &'static str, String);
 
 fn event_action(pdb: &PodDisruptionBudget, (event_type, reason, message): PendingEvent) -> Action {
     let meta = &pdb.metadata;
-    let regarding = Regarding {
-        kind: Kind::PodDisruptionBudget,
-        key: meta::key(meta),
-        uid: meta::uid(meta),
-    };
-    Action::Event {
-        regarding,
-        event_type,
-        reason,
-        message,
-    }
+    Action::event(Kind::PodDisruptionBudget, meta, event_type, reason, message)
 }
 
 fn depends_on_scale(pdb: &PodDisruptionBudget) -> bool {
@@ -376,16 +366,14 @@ fn remove_disrupted_pod(pdb: &PodDisruptionBudget, pod: &Pod) -> Action {
 
 fn not_deleted_event(pdb: &PodDisruptionBudget, pod: &Pod) -> Action {
     let pdb = meta::key(&pdb.metadata);
-    Action::Event {
-        regarding: Regarding {
-            kind: Kind::Pod,
-            key: meta::key(&pod.metadata),
-            uid: meta::uid(&pod.metadata),
-        },
-        event_type: EventType::Warning,
-        reason: "NotDeleted",
-        message: format!("PDB {pdb} allowed the eviction of this pod, but it was not deleted"),
-    }
+    let message = format!("PDB {pdb} allowed the eviction of this pod, but it was not deleted");
+    Action::event(
+        Kind::Pod,
+        &pod.metadata,
+        EventType::Warning,
+        "NotDeleted",
+        message,
+    )
 }
 
 fn compute_status(

@@ -31,8 +31,8 @@ use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, PatchType, Plan};
 use crate::pv_helpers::{
-    claim_ref, claim_ref_key, csi_source, event_action, is_bound, is_reserved_for,
-    patch_if_unchanged, volume_name,
+    claim_ref, claim_ref_key, csi_source, is_bound, is_reserved_for, patch_if_unchanged,
+    volume_name,
 };
 use crate::taint::OUT_OF_SERVICE;
 
@@ -488,7 +488,7 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
 }
 
 fn failed_attach_event(pod: &Pod, message: &str) -> Action {
-    event_action(
+    Action::event(
         Kind::Pod,
         &pod.metadata,
         EventType::Warning,

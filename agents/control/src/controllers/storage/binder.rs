@@ -21,7 +21,7 @@ use crate::kind::Kind;
 use crate::plan::{Action, EventType, Plan, Precondition};
 use crate::pv_helpers::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, claim_ref, claim_ref_key, class_of_pv,
-    class_of_pvc, event_action, is_reserved_for, patch_if_unchanged, volume_name,
+    class_of_pvc, is_reserved_for, patch_if_unchanged, volume_name,
 };
 use crate::{meta, pv_helpers, quantity};
 
@@ -200,7 +200,7 @@ fn sync_bound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut P
     };
     if pvc.status.as_ref().and_then(|s| s.phase.as_deref()) != Some("Lost") {
         plan.push(clear_status(pvc, "Lost", preconditions));
-        plan.push(event_action(
+        plan.push(Action::event(
             Kind::PersistentVolumeClaim,
             &pvc.metadata,
             EventType::Warning,
@@ -214,7 +214,7 @@ fn sync_bound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut P
 fn sync_unbound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut Plan) {
     let state = input.state;
     let event = |event_type, reason, message: &str| {
-        event_action(
+        Action::event(
             Kind::PersistentVolumeClaim,
             &pvc.metadata,
             event_type,
@@ -296,7 +296,7 @@ fn sync_prebound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mu
             ),
         },
     };
-    plan.push(event_action(
+    plan.push(Action::event(
         Kind::PersistentVolumeClaim,
         &pvc.metadata,
         EventType::Warning,

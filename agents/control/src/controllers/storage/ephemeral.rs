@@ -15,7 +15,6 @@ use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan, Precondition};
-use crate::pv_helpers::event_action;
 
 pub const CONTROLLER: Controller = Controller {
     name: "ephemeral-volume-controller",
@@ -98,7 +97,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                     "ephemeral volume {}: PVC {name:?} was not created for this pod",
                     volume.name
                 );
-                plan.push(event_action(
+                plan.push(Action::event(
                     Kind::Pod,
                     pod_meta,
                     EventType::Warning,
@@ -109,7 +108,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             None => {
                 if let Some(failure) = input.failure.filter(|f| f.object.name == name) {
                     let message = format!("ephemeral volume {}: {}", volume.name, failure.message);
-                    plan.push(event_action(
+                    plan.push(Action::event(
                         Kind::Pod,
                         pod_meta,
                         EventType::Warning,

@@ -13,10 +13,9 @@ use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
-use crate::plan::{EventType, Plan};
+use crate::plan::{Action, EventType, Plan};
 use crate::pv_helpers::{
-    PROVISIONED_BY, event_action, patch_if_unchanged, pv_capacity_bytes, pvc_request_bytes,
-    volume_name,
+    PROVISIONED_BY, patch_if_unchanged, pv_capacity_bytes, pvc_request_bytes, volume_name,
 };
 use crate::{meta, pv_helpers, quantity};
 
@@ -81,7 +80,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     }
     if meta::annotation(&pv.metadata, PROVISIONED_BY) != Some(local_storage::PROVISIONER) {
         if pv_capacity_bytes(pv) < pvc_request_bytes(pvc) {
-            plan.push(event_action(
+            plan.push(Action::event(
                 Kind::PersistentVolumeClaim,
                 &pvc.metadata,
                 EventType::Normal,
@@ -106,7 +105,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         capacity,
         Vec::new(),
     ));
-    plan.push(event_action(
+    plan.push(Action::event(
         Kind::PersistentVolumeClaim,
         &pvc.metadata,
         EventType::Normal,

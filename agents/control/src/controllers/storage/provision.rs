@@ -14,9 +14,7 @@ use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan, Precondition, Verb};
-use crate::pv_helpers::{
-    PROVISIONED_BY, SELECTED_NODE, STORAGE_PROVISIONER, event_action, patch_if_unchanged,
-};
+use crate::pv_helpers::{PROVISIONED_BY, SELECTED_NODE, STORAGE_PROVISIONER, patch_if_unchanged};
 
 /// The provisioner of StorageClasses whose PVs are created manually.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
@@ -41,7 +39,7 @@ pub(super) fn provision_claim(
 ) {
     let pvc_meta = &pvc.metadata;
     let event = |event_type, reason, message: String| {
-        event_action(
+        Action::event(
             Kind::PersistentVolumeClaim,
             pvc_meta,
             event_type,

@@ -16,8 +16,8 @@ use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, Plan, Precondition};
 use crate::pv_helpers::{
-    BOUND_BY_CONTROLLER, PROVISIONED_BY, claim_ref, claim_ref_key, deleter, event_action,
-    patch_if_unchanged, set_pv_phase, volume_name,
+    BOUND_BY_CONTROLLER, PROVISIONED_BY, claim_ref, claim_ref_key, deleter, patch_if_unchanged,
+    set_pv_phase, volume_name,
 };
 use crate::{finalizers, meta, pv_helpers};
 
@@ -124,7 +124,7 @@ fn report_mode_mismatch(pv: &PersistentVolume, pvc: &PersistentVolumeClaim, plan
         (Kind::PersistentVolume, &pv.metadata),
         (Kind::PersistentVolumeClaim, &pvc.metadata),
     ] {
-        plan.push(event_action(
+        plan.push(Action::event(
             kind,
             object,
             EventType::Warning,
@@ -232,7 +232,7 @@ fn release_volume(
         input.now,
         Vec::new(),
     ));
-    plan.push(event_action(
+    plan.push(Action::event(
         Kind::PersistentVolume,
         pv_meta,
         EventType::Warning,

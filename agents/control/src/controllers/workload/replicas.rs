@@ -21,7 +21,7 @@ use crate::controllers::pods::deletion_order;
 use crate::controllers::template::{self, PodNameGenerator};
 use crate::failover::FailoverLease;
 use crate::kind::Kind;
-use crate::plan::{Action, EventType, Plan, Regarding};
+use crate::plan::{Action, EventType, Plan};
 use crate::{meta, selector};
 
 /// Maximum number of pods that one plan creates or deletes.
@@ -432,15 +432,5 @@ fn event(
     message: String,
 ) -> Action {
     let meta = &owner.replica_set.metadata;
-    let regarding = Regarding {
-        kind: owner.kind,
-        key: meta::key(meta),
-        uid: meta::uid(meta),
-    };
-    Action::Event {
-        regarding,
-        event_type,
-        reason,
-        message,
-    }
+    Action::event(owner.kind, meta, event_type, reason, message)
 }

@@ -12,7 +12,7 @@ use crate::cluster_state::ClusterState;
 use crate::controllers::network::slices::slices_of;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, Regarding};
+use crate::plan::{Action, EventType};
 
 /// Nodes with this label do not serve load balancer traffic.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -107,15 +107,11 @@ pub(super) fn node_addresses(node: &Node) -> Option<Vec<IpAddr>> {
 }
 
 pub(super) fn sync_failed_event(service: &Service, message: &str) -> Action {
-    let regarding = Regarding {
-        kind: Kind::Service,
-        key: meta::key(&service.metadata),
-        uid: meta::uid(&service.metadata),
-    };
-    Action::Event {
-        regarding,
-        event_type: EventType::Warning,
-        reason: "SyncLoadBalancerFailed",
-        message: message.to_owned(),
-    }
+    Action::event(
+        Kind::Service,
+        &service.metadata,
+        EventType::Warning,
+        "SyncLoadBalancerFailed",
+        message,
+    )
 }

@@ -8,8 +8,7 @@ use super::create;
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, Plan};
 use crate::pv_helpers::{
-    FILE_SYSTEM_RESIZE_PENDING, SELECTED_NODE, event_action, patch_if_unchanged,
-    resize_finished_status,
+    FILE_SYSTEM_RESIZE_PENDING, SELECTED_NODE, patch_if_unchanged, resize_finished_status,
 };
 use crate::{finalizers, meta, pv_helpers};
 
@@ -40,7 +39,7 @@ fn patch_call_status(call: &DriverCall, status: Value) -> Action {
 
 fn on_success(call: &DriverCall, response: &DriverResponse, now: WallMs) -> Vec<Action> {
     let normal_event = |reason, message: &str| {
-        event_action(
+        Action::event(
             call.kind,
             &call.object_meta,
             EventType::Normal,
@@ -114,7 +113,7 @@ fn on_failure(call: &DriverCall, call_error: &DriverError, now: WallMs) -> Vec<A
     let object_meta = &call.object_meta;
     let message = call_error.to_string();
     let warning =
-        |reason| event_action(call.kind, object_meta, EventType::Warning, reason, &message);
+        |reason| Action::event(call.kind, object_meta, EventType::Warning, reason, &message);
     let is_exhausted = matches!(call_error, DriverError::ResourceExhausted(_));
     let volume_error = json!({
         "errorCode": is_exhausted.then_some(RESOURCE_EXHAUSTED),

@@ -17,8 +17,8 @@ use crate::finalizers::contains;
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, Plan};
 use crate::pv_helpers::{
-    SELECTED_NODE, STORAGE_PROVISIONER, csi_source, event_action, is_accessible_from,
-    patch_if_unchanged, pv_capacity_bytes, pvc_request_bytes, volume_name,
+    SELECTED_NODE, STORAGE_PROVISIONER, csi_source, is_accessible_from, patch_if_unchanged,
+    pv_capacity_bytes, pvc_request_bytes, volume_name,
 };
 use crate::{finalizers, meta, pv_helpers};
 
@@ -202,7 +202,7 @@ fn next_pvc_step(
                 Vec::new(),
             ))
         }
-        Err(error) => write_step(event_action(
+        Err(error) => write_step(Action::event(
             PVC,
             object_meta,
             EventType::Warning,

@@ -23,7 +23,7 @@ use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, Plan, Regarding, Verb};
+use crate::plan::{Action, EventType, Plan, Verb};
 
 /// More missed start times than this cause a `TooManyMissedTimes` warning.
 const MAX_MISSED_SCHEDULES: usize = 100;
@@ -220,17 +220,13 @@ fn reset_future_schedule_time(
 
 fn flush_events(cron_job: &CronJob, events: &mut Vec<PendingEvent>, plan: &mut Plan) {
     for (event_type, reason, message) in events.drain(..) {
-        let regarding = Regarding {
-            kind: Kind::CronJob,
-            key: meta::key(&cron_job.metadata),
-            uid: meta::uid(&cron_job.metadata),
-        };
-        plan.push(Action::Event {
-            regarding,
+        plan.push(Action::event(
+            Kind::CronJob,
+            &cron_job.metadata,
             event_type,
             reason,
             message,
-        });
+        ));
     }
 }
 

@@ -15,7 +15,7 @@ use crate::intstr::scaled_value;
 use crate::kind::Kind;
 use crate::meta;
 use crate::node_affinity::matches_node_affinity;
-use crate::plan::{Action, EventType, Regarding};
+use crate::plan::{Action, EventType};
 use crate::taint::untolerated_taint;
 use crate::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE, tolerates};
 
@@ -260,15 +260,5 @@ pub(super) fn event(
     message: String,
 ) -> Action {
     let meta = &set.metadata;
-    let regarding = Regarding {
-        kind: Kind::DaemonSet,
-        key: meta::key(meta),
-        uid: meta::uid(meta),
-    };
-    Action::Event {
-        regarding,
-        event_type,
-        reason,
-        message,
-    }
+    Action::event(Kind::DaemonSet, meta, event_type, reason, message)
 }

@@ -10,7 +10,7 @@ use super::super::replicaset::{desired_replicas, scale_patch};
 use super::bounds::RolloutBounds;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, Plan, Regarding};
+use crate::plan::{Action, EventType, Plan};
 
 /// The Deployment's `spec.replicas` when it last scaled the ReplicaSet.
 pub const DESIRED_REPLICAS_ANNOTATION: &str = "deployment.kubernetes.io/desired-replicas";
@@ -51,17 +51,7 @@ impl<'a> DeploymentContext<'a> {
         message: String,
     ) -> Action {
         let meta = &self.deployment.metadata;
-        let regarding = Regarding {
-            kind: Kind::Deployment,
-            key: meta::key(meta),
-            uid: meta::uid(meta),
-        };
-        Action::Event {
-            regarding,
-            event_type,
-            reason,
-            message,
-        }
+        Action::event(Kind::Deployment, meta, event_type, reason, message)
     }
 
     /// Scales a ReplicaSet, updates its replica annotations, and records an event if the size

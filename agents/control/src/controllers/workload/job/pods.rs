@@ -18,7 +18,7 @@ use crate::controllers::pods::job_deletion_rank;
 use crate::controllers::template::{self, PodNameGenerator};
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, PatchType, Plan, Regarding};
+use crate::plan::{Action, EventType, PatchType, Plan};
 
 /// Maximum number of pods that one plan creates or deletes.
 const MAX_POD_CHANGES: usize = 500;
@@ -39,17 +39,7 @@ pub(super) fn event(
     message: String,
 ) -> Action {
     let meta = &ctx.job.metadata;
-    let regarding = Regarding {
-        kind: Kind::Job,
-        key: meta::key(meta),
-        uid: meta::uid(meta),
-    };
-    Action::Event {
-        regarding,
-        event_type,
-        reason,
-        message,
-    }
+    Action::event(Kind::Job, meta, event_type, reason, message)
 }
 
 /// Returns the patch that removes the tracking finalizer. It needs no resource version, because it

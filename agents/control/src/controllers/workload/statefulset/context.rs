@@ -13,7 +13,7 @@ use crate::cluster_state::ClusterState;
 use crate::controllers::revisions::{self, History, REVISION_HASH_LABEL};
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, Regarding};
+use crate::plan::{Action, EventType};
 
 /// A pod template and the name of the ControllerRevision that stores it.
 #[derive(Debug)]
@@ -149,16 +149,6 @@ impl StatefulSetContext<'_> {
         message: String,
     ) -> Action {
         let meta = &self.set.metadata;
-        let regarding = Regarding {
-            kind: Kind::StatefulSet,
-            key: meta::key(meta),
-            uid: meta::uid(meta),
-        };
-        Action::Event {
-            regarding,
-            event_type,
-            reason,
-            message,
-        }
+        Action::event(Kind::StatefulSet, meta, event_type, reason, message)
     }
 }
