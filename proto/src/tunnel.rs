@@ -22,7 +22,7 @@ pub const PROTOCOL: &str = "kontiki-tunnel.v1";
 pub const ID_HEADER: &str = "kontiki-tunnel-id";
 
 /// The annotation of a Node that servers must reach through its tunnels. Its value is `true`.
-pub const NODE_ANNOTATION: &str = "kontiki.dev/behind-nat";
+pub const NODE_ANNOTATION: &str = kontiki_base::node_features::BEHIND_NAT_ANNOTATION;
 
 /// The condition of such a Node that is true while its agent cannot open any tunnel.
 pub const UNAVAILABLE_CONDITION: &str = "TunnelUnavailable";

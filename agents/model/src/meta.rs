@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
 use kontiki_base::env::WallMs;
+use kontiki_base::node_features::BEHIND_NAT_ANNOTATION;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
 use serde_json::{Value, json};
@@ -269,7 +270,7 @@ pub fn node_ips(node: &Node) -> Vec<IpAddr> {
 
 /// Returns whether the node's agent runs with `--behind-nat`.
 pub fn is_behind_nat(node: &Node) -> bool {
-    annotation(&node.metadata, "kontiki.dev/behind-nat") == Some("true")
+    annotation(&node.metadata, BEHIND_NAT_ANNOTATION) == Some("true")
 }
 
 /// Fields for which an empty object equals an absent one: maps, and structs that are not optional.
@@ -315,6 +316,20 @@ mod tests {
     fn rfc3339_truncates_to_seconds() {
         assert_eq!(rfc3339(WallMs(1_700_000_000_999)), "2023-11-14T22:13:20Z");
         assert_eq!(rfc3339(WallMs(-1)), "1969-12-31T23:59:59Z");
+    }
+
+    #[test]
+    fn external_ips_count_only_without_internal_ones() {
+        let ips = |addresses: &[(&str, &str)]| {
+            let addresses = addresses.iter();
+            let addresses =
+                Vec::from_iter(addresses.map(|(t, a)| json!({"type": t, "address": a})));
+            let node = serde_json::from_value(json!({"status": {"addresses": addresses}})).unwrap();
+            Vec::from_iter(node_ips(&node).iter().map(ToString::to_string))
+        };
+        let (external, internal) = (("ExternalIP", "192.0.2.1"), ("InternalIP", "10.0.0.1"));
+        assert_eq!(ips(&[external, internal]), ["10.0.0.1"]);
+        assert_eq!(ips(&[("Hostname", "w1"), external]), ["192.0.2.1"]);
     }
 
     #[test]

@@ -48,10 +48,6 @@ fn agent_address(node: &Node) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, port))
 }
 
-fn is_behind_nat(node: &Node) -> bool {
-    meta::annotation(&node.metadata, kontiki_proto::tunnel::NODE_ANNOTATION) == Some("true")
-}
-
 /// Makes a call. `failures` selects the node, so that each retry uses the next of the call's nodes.
 pub(super) async fn call_driver(
     caches: &Caches,
@@ -74,7 +70,7 @@ pub(super) async fn call_driver(
     let (agent, is_behind_nat) = caches
         .state()
         .node(node)
-        .and_then(|node| Some((agent_address(node)?, is_behind_nat(node))))
+        .and_then(|node| Some((agent_address(node)?, meta::is_behind_nat(node))))
         .ok_or_else(|| {
             DriverError::OutcomeUnknown(with_context("the Node has no InternalIP or agent port"))
         })?;

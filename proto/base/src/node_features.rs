@@ -8,6 +8,9 @@ pub const INIT_CONTAINER_RESIZE: &str = "InPlacePodVerticalScalingInitContainers
 /// The agent supports restart rules with the action `RestartAllContainers`.
 pub const RESTART_ALL_CONTAINERS: &str = "RestartAllContainersOnContainerExits";
 
+/// The annotation of a Node whose agent runs with `--behind-nat`. Its value is `true`.
+pub const BEHIND_NAT_ANNOTATION: &str = "kontiki.dev/behind-nat";
+
 /// The features that this version's node agent declares, sorted as the API requires.
 pub const DECLARED: [&str; 3] = [
     POD_LEVEL_RESIZE,
