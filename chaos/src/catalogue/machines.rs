@@ -335,6 +335,20 @@ pub const MACHINE_FAULTS: &[FaultInfo] = &[
         ..DEFAULTS
     },
     FaultInfo {
+        name: "nat-reset",
+        description: "silence the open connections of a node, as a NAT that restarts does; new \
+            ones work",
+        targets: &[Node],
+        modes: &[Real],
+        limitation: "simulated connections have no ports",
+        injection: "an nftables rule in the switch's namespace drops the packets of each TCP \
+                    connection that the node has at that moment",
+        healing: "the nftables set elements expire in the kernel",
+        proof: "the rule has dropped packets",
+        prerequisites: &[Prerequisite::Netns],
+        ..DEFAULTS
+    },
+    FaultInfo {
         name: "port-block",
         description: "block one port of a server, as a firewall rule does",
         modes: &[Real, Sim, Schedule],

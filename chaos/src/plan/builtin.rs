@@ -72,6 +72,11 @@ pub const SCENARIOS: &[(&str, &str)] = &[
          fault after another (real processes only)",
     ),
     (
+        "behind-nat",
+        "reset the NAT of nodes that accept no connections, and crash servers and agents (real \
+         processes only)",
+    ),
+    (
         "blackout",
         "cut the power of all members at once; acknowledged writes must survive",
     ),
@@ -212,6 +217,7 @@ pub fn plan(name: &str) -> Option<Plan> {
         "dataplane" => tenants::configure_dataplane(&mut plan),
         soak::NAME => return Some(soak::plan(&plan.about)),
         "floating-address" => return Some(matrix::holder_plan(name, &plan.about)),
+        "behind-nat" => configure_behind_nat(&mut plan),
         "full-load" => configure_full_load(&mut plan),
         "black-friday" => configure_black_friday(&mut plan),
         "years" => configure_years(&mut plan),
@@ -272,6 +278,22 @@ pub fn plan(name: &str) -> Option<Plan> {
         }
     }
     Some(plan)
+}
+
+/// Breaks the tunnels of the nodes at either end, and in the middle.
+fn configure_behind_nat(plan: &mut Plan) {
+    let isolate = partition(Shape::Isolate, Direction::Both, Plane::All);
+    plan.topology.behind_nat = true;
+    plan.schedule = [
+        (Fault::Crash {}, Target::Leader, 4, 3),
+        (Fault::AgentCrash {}, Target::AnyNode, 14, 3),
+        (isolate, Target::Leader, 24, 6),
+        // Longer than a tunnel takes to notice that it is dead.
+        (Fault::NatReset {}, Target::AnyNode, 38, 20),
+    ]
+    .map(|(fault, target, at, secs)| one_shot_entry(fault, target, at, DurationRange::secs(secs)))
+    .into();
+    plan.expect.coverage.faults = 4;
 }
 
 /// Schedules crashes and partitions around CA rotations and clock jumps. Established connections
@@ -441,7 +463,7 @@ fn default_entry(fault: Fault) -> Entry {
         Fault::FsyncEio {} | Fault::DiskFull {} | Fault::DiskSlow { .. } | Fault::DiskStall {} => {
             (Target::Leader, 12, DurationRange::secs(4))
         }
-        Fault::NodeFreeze {} => (Target::AnyNode, 25, DurationRange::secs(12)),
+        Fault::NodeFreeze {} | Fault::NatReset {} => (Target::AnyNode, 25, DurationRange::secs(12)),
         Fault::AgentCrash {} | Fault::RuntimeCrash {} => {
             (Target::AnyNode, 12, DurationRange::secs(3))
         }

@@ -210,6 +210,7 @@ const SLOW_CHECKS: &[Step] = &[
     step("real-devices", &[ROOT, OPTIMIZED, "kontiki chaos real --plan devices"]),
     step("real-dataplane", &[ROOT, OPTIMIZED, "kontiki chaos real --plan dataplane"]),
     step("real-floating-address", &[ROOT, OPTIMIZED, "kontiki chaos real --plan floating-address"]),
+    step("real-behind-nat", &[ROOT, OPTIMIZED, "kontiki chaos real --plan behind-nat"]),
     step("real-full-load", &[ROOT, OPTIMIZED, "kontiki chaos real --plan full-load"]),
     step("debian-host", &[
         ROOT,

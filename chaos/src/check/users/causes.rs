@@ -79,6 +79,8 @@ const DIAGNOSES: &[Diagnosis] = &[
     server("reconcile-bug", &["quarantine"], &["controllers"]),
     server("node-freeze", &["node"], &[]),
     server("agent-crash", &["node"], &[]),
+    // The agent may have a new session before its node counts as down.
+    Diagnosis { harmless: &[""], ..server("nat-reset", &["node"], &[]) },
     dependency("dependency/admission-webhook", &["webhook"]),
     dependency("dependency/conversion-webhook", &["webhook"]),
     dependency("dependency/aggregated-api", &["aggregated-api"]),

@@ -105,6 +105,7 @@ pub enum Fault {
     NodeFreeze {},
     AgentCrash {},
     RuntimeCrash {},
+    NatReset {},
     PortBlock {
         /// The destination port of the connections.
         #[serde(default)]
@@ -307,6 +308,7 @@ impl Fault {
             Self::NodeFreeze {} => "node-freeze",
             Self::AgentCrash {} => "agent-crash",
             Self::RuntimeCrash {} => "runtime-crash",
+            Self::NatReset {} => "nat-reset",
             Self::PortBlock { .. } => "port-block",
             Self::Hang {} => "hang",
             Self::FdExhaustion {} => "fd-exhaustion",
@@ -407,6 +409,7 @@ impl Fault {
             | Self::LostServersReturn {}
             | Self::NodeFreeze {}
             | Self::AgentCrash {}
+            | Self::NatReset {}
             | Self::RuntimeCrash {} => false,
             _ => true,
         }

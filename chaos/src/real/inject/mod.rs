@@ -511,6 +511,7 @@ impl Injector {
             Fault::RollingRestart {} => self.rolling_restart(targets, fault_duration).await,
             Fault::AgentCrash {} => self.agent_crash(targets, fault_duration).await,
             Fault::RuntimeCrash {} => self.runtime_crash(targets, fault_duration).await,
+            Fault::NatReset {} => self.reset_nat(targets, fault_duration).await,
             Fault::NodeFreeze {} => self.node_freeze(targets, fault_duration, id).await,
             Fault::Partition {
                 shape,

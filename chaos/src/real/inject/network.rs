@@ -1,4 +1,4 @@
-//! Network faults: partitions, blocked ports, packet loss, bandwidth limits and delay.
+//! Network faults: partitions, blocked ports, lost NAT mappings, packet loss, bandwidth limits and delay.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -247,6 +247,24 @@ impl Injector {
             packets => Ok(format!(
                 "a new connection timed out; {} dropped",
                 counted(packets, "packet")
+            )),
+        }
+    }
+
+    pub(super) async fn reset_nat(&self, targets: &FaultTargets, duration: Duration) -> Proof {
+        let net = self.net()?;
+        let before = net.counter("unmapped")?;
+        let mut connections = 0;
+        for node in &targets.nodes {
+            connections += net.silence_connections(&self.cluster.nodes[*node].netns, duration)?;
+        }
+        self.run.env.sleep(duration).await;
+        match net.counter("unmapped")?.saturating_sub(before) {
+            0 => Err(InjectError::Unproven("the rule dropped no packets".into())),
+            packets => Ok(format!(
+                "{} of {} dropped",
+                counted(packets, "packet"),
+                counted(connections, "connection")
             )),
         }
     }

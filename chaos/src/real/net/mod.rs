@@ -11,7 +11,7 @@
 pub(crate) mod packet_delay;
 
 use std::fmt::Write as _;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use kontiki_local::host::netns;
@@ -50,6 +50,8 @@ const NFT_TABLE: &str = "table bridge chaos {
   set closed_ports { type ifname . inet_service; flags timeout; }
   set lossy { type ipv4_addr; flags timeout; }
   set thin { type ipv4_addr; flags timeout; }
+  set unmapped { type ipv4_addr . inet_service . ipv4_addr . inet_service; flags timeout; }
+  counter unmapped { }
   counter lost { }
   counter thinned { }
   chain loss { }
@@ -63,6 +65,7 @@ const NFT_TABLE: &str = "table bridge chaos {
     ip saddr . ip daddr @cut drop
     ip daddr . tcp dport @closed_in drop
     ip saddr . tcp dport @closed_out drop
+    ip saddr . tcp sport . ip daddr . tcp dport @unmapped counter name unmapped drop
     ip saddr @lossy jump loss
     ip daddr @lossy jump loss
     ip saddr @thin jump rate
@@ -290,6 +293,29 @@ impl Net {
         Ok(packets_after(&listing, &rule.element()))
     }
 
+    /// Drops the packets of a namespace's established TCP connections for `duration`. Returns their
+    /// number.
+    ///
+    /// # Errors
+    /// Fails if `ss` or `nft` fails.
+    pub(crate) fn silence_connections(
+        &self,
+        name: &str,
+        duration: Duration,
+    ) -> Result<usize, ToolError> {
+        let nsenter = self.nsenter_args(name);
+        let mut argv: Vec<&str> = nsenter.iter().map(String::as_str).collect();
+        argv.extend(["ss", "-Htn4", "state", "established"]);
+        let connections = parse_connections(&tool::run(&argv)?);
+        let directions = connections.iter().flat_map(|[a, b]| [(a, b), (b, a)]);
+        let elements = directions.map(|(from, to)| {
+            let key = format!("{from}:{to}").replace(':', " . ");
+            ("bridge chaos unmapped", key)
+        });
+        self.nft_apply(&add_elements(elements, duration))?;
+        Ok(connections.len())
+    }
+
     /// Drops a percentage of a namespace's packets for `duration`.
     ///
     /// # Errors
@@ -406,6 +432,16 @@ impl Net {
             .on_thread_start(enter)
             .build()
     }
+}
+
+/// Returns the two ends of each connection to another host in the output of `ss`.
+fn parse_connections(listing: &str) -> Vec<[SocketAddrV4; 2]> {
+    let parse = |line: &str| {
+        let mut ends = line.split_whitespace().filter_map(|word| word.parse().ok());
+        let ends: [SocketAddrV4; 2] = [ends.next()?, ends.next()?];
+        (ends[0].ip() != ends[1].ip()).then_some(ends)
+    };
+    listing.lines().filter_map(parse).collect()
 }
 
 /// Returns the first `packets` count that follows `marker` in the output of `nft`, or 0 if there is

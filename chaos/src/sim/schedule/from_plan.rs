@@ -158,7 +158,7 @@ impl EntryConverter<'_> {
             Planned::NodeFreeze {} => return on_node(Fault::NodeFreeze),
             Planned::AgentCrash {} => return on_node(Fault::AgentCrash),
             Planned::RuntimeCrash {} => return on_node(Fault::RuntimeCrash),
-            Planned::NodeCopy {} => return Err(self.unsupported(fault)),
+            Planned::NodeCopy {} | Planned::NatReset {} => return Err(self.unsupported(fault)),
             Planned::PowerLoss { unsynced } if target == Target::AllServers => {
                 let torn = torn_writes(unsynced);
                 return Ok(vec![Fault::PowerLossAll { torn }]);
