@@ -75,7 +75,7 @@ pub(super) async fn publish(records: &Records, installed: &InstalledServer) -> R
     {
         return Ok(());
     }
-    if stored != Some(cas.for_store()) || is_encrypted && lacks_keys(records).await? {
+    if stored != Some(cas.for_store()) || is_encrypted && lacks_keys(records, installed).await? {
         write(records, installed, &cas, revision).await?;
     }
     if cas != *installed.cas() {
@@ -84,9 +84,20 @@ pub(super) async fn publish(records: &Records, installed: &InstalledServer) -> R
     Ok(())
 }
 
-/// Returns whether the store has no encrypted keys. An administrator deletes them if their
-/// encryption key is lost, and the servers then store their own copy again.
-pub(super) async fn lacks_keys(records: &Records) -> Result<bool> {
+/// Returns whether this server should store its own copy of the encrypted keys, because the store
+/// has none or their encryption key is lost. Only the leader judges the latter, so that servers with
+/// different encryption keys do not keep overwriting each other.
+pub(super) async fn lacks_keys(records: &Records, installed: &InstalledServer) -> Result<bool> {
     let stored = records.get_bytes(CaKeyCipher::KEY, Consistency::Serializable);
-    Ok(stored.await?.is_none())
+    let Some(stored) = stored.await? else {
+        return Ok(true);
+    };
+    if records.0.raft_status().leader_term().is_none() {
+        return Ok(false);
+    }
+    let error = cipher(installed)?.decrypt(stored.value).await.err();
+    if let Some(error) = &error {
+        tracing::debug!(%error, "replacing the stored CA keys");
+    }
+    Ok(error.is_some())
 }
