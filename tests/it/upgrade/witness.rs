@@ -41,6 +41,14 @@ fn pki_file(machine: &Machine, name: &str) -> String {
     fs::read_to_string(machine.file(&format!("{SERVER_PKI}/{name}"))).unwrap()
 }
 
+fn store_flags(server: &Machine) -> String {
+    format!(
+        "--endpoints https://{} --cacert {SERVER_PKI}/store-ca.crt --cert {SERVER_PKI}/store.crt \
+         --key {SERVER_PKI}/store.key",
+        server.store_addr()
+    )
+}
+
 #[test]
 fn witness_works_and_recovers_without_ever_seeing_a_ca_key() {
     if !have("kubectl") || !have("openssl") {
@@ -130,11 +138,7 @@ fn existing_cluster_takes_the_ca_keys_from_its_witness_and_is_restored() {
         let both = KEYS.replace("keys: [", &format!("keys: [{new_key}, "));
         fs::write(machine.file("keys.yaml"), both).unwrap();
     }
-    let store = format!(
-        "--endpoints https://{} --cacert {SERVER_PKI}/store-ca.crt --cert {SERVER_PKI}/store.crt \
-         --key {SERVER_PKI}/store.key",
-        c1.store_addr()
-    );
+    let store = store_flags(&c1);
     if have("etcdctl") {
         c1.wait_for_output(
             &format!("etcdctl {store} get /registry/cakeys/current"),
@@ -163,6 +167,57 @@ fn existing_cluster_takes_the_ca_keys_from_its_witness_and_is_restored() {
     assert_eq!(pki_file(&restored, "ca.key"), pki_file(&c1, "ca.key"));
     late.install(&format!("{server} --witness")).expect_ok();
     assert_eq!(files_with_ca_keys(&late, &restored), "");
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn witness_without_ca_keys_moves_only_when_an_administrator_confirms() {
+    let [mut c1, mut c2, mut far] = machines(63, ["c1", "c2", "far"]);
+    let created = c1.install(&format!(
+        "kontiki server install {WITH_KEYS} --encrypt-ca-keys"
+    ));
+    let [server, ..] = join_commands(&created.expect_ok());
+    c2.install(&format!("{server} {WITH_KEYS}")).expect_ok();
+    far.install(&format!("{server} --witness")).expect_ok();
+
+    far.kill();
+    far.ip = "127.25.63.9".into();
+    far.install("kontiki server install --no-service")
+        .expect_ok();
+    far.start();
+    far.wait_for_output("cat log", "kontiki member update far");
+    assert!(!c1.run("kontiki machine list").expect_ok().contains(&far.ip));
+    let log = far.run("cat log").expect_ok();
+    let command = log
+        .split([';', '`'])
+        .find(|part| part.contains("member update"));
+    c1.run(&format!("{} {}", command.unwrap(), store_flags(&c1)))
+        .expect_ok();
+
+    c1.wait_for_output("kontiki upgrade plan", "is ready for an upgrade");
+    assert!(c1.run("kontiki machine list").expect_ok().contains(&far.ip));
+    assert_fails_with(
+        c2.install("kontiki server install --witness"),
+        "this server has the CA keys",
+    );
+}
+
+#[test]
+fn ca_keys_are_stored_again_when_their_encryption_key_is_lost() {
+    if !have("etcdctl") {
+        return;
+    }
+    let [mut c1] = machines(64, ["c1"]);
+    c1.install(&format!(
+        "kontiki server install {WITH_KEYS} --encrypt-ca-keys"
+    ))
+    .expect_ok();
+    let stored = format!("etcdctl {} get /registry/cakeys/current", store_flags(&c1));
+    c1.wait_for_output(&stored, "aesgcm:v1:k:");
+    c1.kill();
+    fs::write(c1.file("keys.yaml"), KEYS.replace("name: k", "name: new")).unwrap();
+    c1.start();
+    c1.wait_for_output(&stored, "aesgcm:v1:new:");
 }
 
 fn start_writes(site: &mut Site, server: &str) {

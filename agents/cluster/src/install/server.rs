@@ -32,6 +32,7 @@ use crate::host::environment::server_env_file;
 use crate::host::files::{create_private_dir, write_private};
 use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
 use crate::lifecycle::installed::InstalledServer;
+use crate::lifecycle::membership::how_to_confirm_address;
 use crate::lifecycle::supersession::Supersession;
 use crate::lifecycle::witness_certs::{self, WitnessKeys};
 use crate::pki::ca::{CaKind, CaSet};
@@ -420,10 +421,16 @@ async fn check_server_ready(
         &local_url("https", args.member.listen_client),
         Some(&LeafCert::STORE.client_tls(&installed.dir)?),
     )?;
-    let hint = format!(
+    let mut hint = format!(
         "check that the servers can reach each other's peer ports, such as {}",
         address::host_port(&installed.peer_url)
     );
+    if !installed.cas().has_keys() {
+        hint = format!(
+            "{hint}. If that address is new, then {}",
+            how_to_confirm_address(installed)
+        );
+    }
     let status = MaintenanceClient::new(
         store
             .timeout(std::time::Duration::from_secs(2))

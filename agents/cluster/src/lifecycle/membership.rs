@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use kontiki_base::ids::MemberId;
 use kontiki_base::kv::KvError;
 use kontiki_proto::machine::MoveRequest;
@@ -225,6 +225,14 @@ pub async fn register(
     }
 }
 
+/// A witness without the CA keys cannot change its own address in the membership.
+pub(crate) fn how_to_confirm_address(witness: &InstalledServer) -> String {
+    format!(
+        "on a server, run `. /etc/kontiki/etcdctl.sh; kontiki member update {} --peer-urls {}`",
+        witness.name, witness.peer_url
+    )
+}
+
 /// Updates this server's peer URL, stores the CAs and its record, deletes the records of removed
 /// members, and promotes it if it is a learner.
 async fn register_installed(records: &Records, installed: &InstalledServer) -> Result<()> {
@@ -235,6 +243,12 @@ async fn register_installed(records: &Records, installed: &InstalledServer) -> R
         .find(|member| member.id == raft.id)
         .context("the leader has not contacted this server yet")?;
     if local.peer_urls != [installed.peer_url.as_str()] {
+        // Otherwise the thief of a witness could have the leader connect to any address.
+        ensure!(
+            installed.cas().has_keys(),
+            "the address of this witness has changed: {}",
+            how_to_confirm_address(installed)
+        );
         // The leader still dials the old address, so this member gets no Raft traffic. Send the
         // change through an API server instead.
         let servers = installed.api.into_iter().chain(

@@ -15,7 +15,7 @@ use kontiki_proto::revocation::key_id;
 use rcgen::PublicKeyData as _;
 use tonic::{Request, Response, Status};
 
-use super::caller::{calling_machine, require_admin, user_name};
+use super::caller::{require_admin, user_name};
 use super::installed::InstalledServer;
 use super::membership::{self, unavailable};
 use super::records::{
@@ -587,16 +587,7 @@ impl Machines for MachinesService {
     }
 
     async fn r#move(&self, request: Request<pb::MoveRequest>) -> RpcResult<Nothing> {
-        let members = self.records.0.membership.members();
-        let is_own = calling_machine(&request).is_ok_and(|caller| {
-            let mut named = members.iter().filter(|member| member.name == caller.name);
-            caller.section == "server" && named.any(|m| m.id.get() == request.get_ref().member)
-        });
-        let pb::MoveRequest { member, peer_url } = if is_own {
-            request.into_inner()
-        } else {
-            require_admin(request)?
-        };
+        let pb::MoveRequest { member, peer_url } = require_admin(request)?;
         let peer: SocketAddr = host_port(&peer_url).parse().map_err(invalid)?;
         membership::update_member(&self.records.0, MemberId::new(member), |entry| {
             entry.peer_urls = vec![format!("https://{peer}")]
