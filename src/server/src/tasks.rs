@@ -67,6 +67,7 @@ fn fitness_reader(monitor: &Monitor) -> impl Fn() -> OwnFitness + use<> {
     move || {
         let verdict = verdict.borrow().clone();
         OwnFitness {
+            unfit_members: verdict.describe_unfit(),
             has_wrong_clock: verdict.has_wrong_clock,
             unfit_reason: verdict.unfit_reason.map(|problem| problem.description),
             settings: state.borrow().fitness.settings.clone(),
@@ -180,17 +181,16 @@ impl<'a> ServerLifecycle<'a> {
             ready: self.ready.clone(),
             fitness: Box::new(fitness_reader(self.monitor)),
         };
+        let upgrade_routes = self.upgrades.as_ref().map(|upgrades| {
+            let verdict = self.monitor.verdict();
+            upgrades.routes(move || verdict.borrow().describe_unfit())
+        });
         api.extra_routes = Some(
             api.extra_routes
                 .take()
                 .unwrap_or_default()
                 .merge(service.routes())
-                .merge(
-                    self.upgrades
-                        .as_ref()
-                        .map(MemberUpgrades::routes)
-                        .unwrap_or_default(),
-                ),
+                .merge(upgrade_routes.unwrap_or_default()),
         );
         api
     }

@@ -22,6 +22,7 @@ use super::records::{
     CAS_KEY, IDENTITIES_PREFIX, IdentityRecord, REVOKED_KEYS_PREFIX, REVOKED_PREFIX, Records,
     RevokedKey, SERVERS_PREFIX, ServerRecord, binary_key, server_key,
 };
+use super::upgrade::{Sicknesses, find_sick_members};
 use super::witness_certs::VerifiedRequest;
 use super::{ca_rotation, revocation};
 use crate::config::machine::MAX_LIFETIME_SECS;
@@ -44,6 +45,8 @@ pub struct OwnFitness {
     pub has_wrong_clock: bool,
     pub unfit_reason: Option<String>,
     pub settings: Vec<kontiki_proto::store::Setting>,
+    /// The members that have stepped aside, in this server's view.
+    pub unfit_members: Sicknesses,
 }
 
 pub struct MachinesService {
@@ -341,7 +344,11 @@ impl MachinesService {
         if store.raft_status().leader.is_some() {
             let _ = store.reader.read_barrier().await;
         }
-        let reachable = store.membership.reachable_members().await;
+        let (reachable, (observed, _)) = tokio::join!(
+            store.membership.reachable_members(),
+            store.membership.observations(true)
+        );
+        let mut sick = find_sick_members(&observed, (self.fitness)().unfit_members);
         let leader = store.raft_status().leader;
         let servers = self
             .records
@@ -369,6 +376,7 @@ impl MachinesService {
                     votes: !member.learner,
                     leads: leader == Some(member.id),
                     answers: reachable.contains(&member.id),
+                    problem: sick.remove(&member.id).unwrap_or_default(),
                     version: record
                         .map(|record| record.version.clone())
                         .unwrap_or_default(),
@@ -598,11 +606,7 @@ impl Machines for MachinesService {
 
     async fn list(&self, request: Request<Nothing>) -> RpcResult<pb::ListResponse> {
         require_admin(request)?;
-        let observations = self.records.0.membership.observations(true);
-        let (machines, (observed, _)) = tokio::join!(self.list_machines(), observations);
-        let mut response = self.list_response(machines?).await?;
-        response.get_mut().warnings = super::upgrade::describe_sick_members(&observed);
-        Ok(response)
+        self.list_response(self.list_machines().await?).await
     }
 
     async fn remove(&self, request: Request<pb::RemoveRequest>) -> RpcResult<pb::ListResponse> {

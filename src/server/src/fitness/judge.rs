@@ -40,6 +40,17 @@ pub struct Verdict {
     pub(crate) problems: BTreeMap<MemberId, Vec<Problem>>,
 }
 
+impl Verdict {
+    /// Returns the worst problem of each server that steps aside.
+    pub(crate) fn describe_unfit(&self) -> BTreeMap<MemberId, String> {
+        let describe = |id: &MemberId| {
+            let problems = Vec::from_iter(self.problems.get(id)?);
+            Some((*id, worst(&problems)?.description))
+        };
+        self.unfit.keys().filter_map(describe).collect()
+    }
+}
+
 /// Counts problems by impact, the worst first. A lower score is better.
 fn score(problems: &[&Problem], least: Impact) -> [usize; 3] {
     [Impact::Failed, Impact::Degraded, Impact::CannotLead].map(|impact| {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::order;
 use super::record::{UpgradeRecord, open_turn, stop};
-use super::sickness::describe_sick_members;
+use super::sickness::{Sicknesses, find_sick_members};
 use crate::lifecycle::records::{Records, Stored};
 use crate::release::checksums::Release;
 
@@ -19,17 +19,18 @@ use crate::release::checksums::Release;
 const GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 /// Fails unless every member serves, so that the cluster can spare one machine.
-pub(super) async fn check_cluster(records: &Records) -> Result<()> {
+pub(super) async fn check_cluster(records: &Records, unfit: Sicknesses) -> Result<()> {
     let membership = &records.0.membership;
     let reachable = membership.reachable_members().await;
+    let (observed, _) = membership.observations(true).await;
+    let sick = find_sick_members(&observed, unfit);
     for member in membership.members() {
         let name = &member.name;
         ensure!(reachable.contains(&member.id), "{name} is unreachable");
         ensure!(!member.learner, "{name} is still catching up");
-    }
-    let (observed, _) = membership.observations(true).await;
-    if let Some(sickness) = describe_sick_members(&observed).pop() {
-        bail!("{sickness}");
+        if let Some(sickness) = sick.get(&member.id) {
+            bail!("{name} {sickness}");
+        }
     }
     if let Some(server) = records
         .servers()

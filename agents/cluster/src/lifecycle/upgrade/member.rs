@@ -11,6 +11,7 @@ use super::archives::Archives;
 use super::coordinator::Coordinator;
 use super::record::{UpgradeRecord, open_turn, section_of};
 use super::service::{UpgradesService, archives_of};
+use super::sickness::Sicknesses;
 use crate::client::machines::FailoverClient;
 use crate::client::updater::{self, Notice, Service, turn_hash};
 use crate::host::paths::RELEASES_DIR;
@@ -60,10 +61,15 @@ impl MemberUpgrades {
         }
     }
 
-    pub fn routes(&self) -> axum::Router {
+    /// `unfit_members` returns the members that have stepped aside.
+    pub fn routes(
+        &self,
+        unfit_members: impl Fn() -> Sicknesses + Send + Sync + 'static,
+    ) -> axum::Router {
         let service = UpgradesService {
             record: self.record.clone(),
             archives: self.archives.clone(),
+            unfit_members: Box::new(unfit_members),
         };
         service.routes()
     }

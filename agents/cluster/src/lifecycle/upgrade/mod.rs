@@ -30,4 +30,5 @@ mod upload;
 
 pub use member::MemberUpgrades;
 pub use plan::{INSTALLED, Instructions, STARTED_WITH_FLAGS, list_members, plan, upgrade_order};
-pub(crate) use sickness::describe_sick_members;
+pub use sickness::Sicknesses;
+pub(crate) use sickness::find_sick_members;

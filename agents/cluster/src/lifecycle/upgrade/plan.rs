@@ -2,10 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use kontiki_base::format::{FORMAT_KEY, INITIAL_FORMAT};
+use kontiki_base::ids::MemberId;
 use kontiki_proto::machine::{ListResponse, Machine, Member};
 use kontiki_store::snapshot::fetch::RemoteStore;
 
-use super::sickness::describe_sick_members;
+use super::sickness::{Sicknesses, find_sick_members};
 use crate::lifecycle::data_format::ensure_readable;
 use crate::lifecycle::membership::has_quorum_without;
 
@@ -34,6 +35,7 @@ pub async fn list_members(remote: &RemoteStore) -> Result<ListResponse> {
     let (members, leader, format) =
         crate::client::members::fetch_members_and_key(remote, FORMAT_KEY).await?;
     let (observed, _) = crate::client::elections::collect_observations(remote).await?;
+    let mut sick = find_sick_members(&observed, Sicknesses::new());
     let machines = members.into_iter().map(|member| {
         let observed = observed
             .iter()
@@ -48,6 +50,7 @@ pub async fn list_members(remote: &RemoteStore) -> Result<ListResponse> {
             answers: observed.is_some(),
             leads: member.id == leader,
             version: version.into(),
+            problem: sick.remove(&MemberId::new(member.id)).unwrap_or_default(),
         };
         Machine {
             name: member.name,
@@ -61,7 +64,7 @@ pub async fn list_members(remote: &RemoteStore) -> Result<ListResponse> {
     Ok(ListResponse {
         machines: machines.collect(),
         format,
-        warnings: describe_sick_members(&observed),
+        warnings: Vec::new(),
     })
 }
 
@@ -76,6 +79,12 @@ pub fn upgrade_order(cluster: &ListResponse) -> Vec<(&str, &Member)> {
     members
 }
 
+/// Returns `0.4` for `0.4.1`.
+fn minor_version(version: &str) -> &str {
+    let second_dot = version.match_indices('.').nth(1);
+    second_dot.map_or(version, |(at, _)| &version[..at])
+}
+
 /// Fails with a list of what blocks an upgrade of the members to `version`.
 pub(super) fn check_members(
     cluster: &ListResponse,
@@ -87,8 +96,6 @@ pub(super) fn check_members(
     if !members.iter().any(|(_, member)| member.leads) {
         blockers.push("the cluster has no leader".to_owned());
     }
-    let sick = cluster.warnings.iter();
-    blockers.extend(sick.map(|sickness| format!("{sickness}: see `kontiki status`")));
     for (name, member) in &members {
         if !member.answers {
             blockers.push(format!(
@@ -99,15 +106,18 @@ pub(super) fn check_members(
             blockers.push(format!(
                 "{name} is still catching up: wait until it is a voter"
             ));
+        } else if !member.problem.is_empty() {
+            blockers.push(format!("{name} {}: see `kontiki status`", member.problem));
         }
     }
+    // Patch releases mix freely, so a corrected release can follow one that failed halfway.
     let mut other_versions: Vec<&str> = members
         .iter()
         .map(|(_, m)| m.version.as_str())
-        .filter(|v| *v != version && !v.is_empty())
+        .filter(|v| minor_version(v) != minor_version(version) && !v.is_empty())
         .collect();
     other_versions.sort_unstable();
-    other_versions.dedup();
+    other_versions.dedup_by_key(|version| minor_version(version));
     if other_versions.len() > 1 {
         blockers.push(format!(
             "members run versions {}: finish that upgrade first, or roll it back",
@@ -174,7 +184,8 @@ mod tests {
                 votes: true,
                 answers: true,
                 leads: name == "a",
-                version: "1".into(),
+                version: "0.1.0".into(),
+                problem: String::new(),
             };
             let mut machines = ["a", "b", "c"].map(|name| Machine {
                 name: name.into(),
@@ -188,18 +199,21 @@ mod tests {
                     format: INITIAL_FORMAT,
                     warnings: Vec::new(),
                 },
-                "3",
+                "0.3.1",
                 &INSTALLED,
             )
             .unwrap_or_else(|error| error.to_string())
         };
         assert!(
-            plan_with(|_| {}, 3).contains("3. a (runs 1, leader)")
+            plan_with(|_| {}, 3).contains("3. a (runs 0.1.0, leader)")
                 && !plan_with(|_| {}, 3).contains("API is unavailable")
         );
         assert!(plan_with(|_| {}, 2).contains("API is unavailable"));
-        assert!(plan_with(|a| a.version = "3".into(), 3).contains("is ready for an upgrade"));
-        assert!(plan_with(|a| a.version = "2".into(), 3).contains("members run versions 1 and 2"));
+        assert!(plan_with(|a| a.version = "0.3.1".into(), 3).contains("is ready"));
+        assert!(plan_with(|a| a.version = "0.3.0".into(), 3).contains("is ready"));
+        assert!(plan_with(|a| a.version = "0.1.1".into(), 3).contains("is ready"));
+        assert!(plan_with(|a| a.version = "0.2.0".into(), 3).contains("versions 0.1.0 and 0.2.0"));
+        assert!(plan_with(|a| a.problem = "hangs".into(), 3).contains("a hangs: see"));
         assert!(plan_with(|a| a.answers = false, 3).contains("a is unreachable"));
         assert!(plan_with(|a| a.leads = false, 3).contains("no leader"));
         let newer_cluster = ListResponse {

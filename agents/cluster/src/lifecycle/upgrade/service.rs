@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 use super::archives::Archives;
 use super::coordinator::check_cluster;
 use super::record::{UpgradeRecord, is_active, open_turn, section_of, stop};
+use super::sickness::Sicknesses;
 use crate::lifecycle::caller::{MachineId, calling_machine, require_admin, user_name};
 use crate::lifecycle::data_format::current_format;
 use crate::lifecycle::membership::unavailable;
@@ -32,6 +33,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 pub(super) struct UpgradesService {
     pub(super) record: UpgradeRecord,
     pub(super) archives: Arc<Mutex<Archives>>,
+    pub(super) unfit_members: Box<dyn Fn() -> Sicknesses + Send + Sync>,
 }
 
 fn invalid(error: impl std::fmt::Display) -> Status {
@@ -241,7 +243,9 @@ impl Upgrades for UpgradesService {
         let mut detail = report.detail.replace(char::is_control, " ");
         match phase {
             Phase::Restarting => {
-                if let Err(problem) = check_cluster(&self.record.records).await {
+                if let Err(problem) =
+                    check_cluster(&self.record.records, (self.unfit_members)()).await
+                {
                     phase = Phase::Waiting;
                     detail = format!("{problem:#}");
                 }

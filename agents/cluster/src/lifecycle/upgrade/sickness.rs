@@ -1,62 +1,98 @@
-//! Finds the members that respond, but on which a quorum must not depend.
+//! Finds the members that respond, but on which the cluster cannot rely while another restarts.
 
-use kontiki_proto::store::{MemberObservations, Vitals};
+use std::collections::BTreeMap;
 
-/// The causes in `kontiki status` with which a member does not store writes in time.
-const CAUSES: [&str; 2] = ["behind", "disk-full"];
+use kontiki_base::ids::MemberId;
+use kontiki_proto::store::{Impact, MemberObservations, Problem, Vitals};
 
-fn describe(vitals: &Vitals) -> Option<&str> {
-    let mut problems = vitals.fitness.iter().flat_map(|fitness| &fitness.problems);
-    let problem = problems.find(|problem| CAUSES.contains(&problem.cause.as_str()));
-    let description = problem.map(|problem| problem.description.as_str());
-    description.or((vitals.leader_id == 0).then_some("has no leader"))
+/// What is wrong with each of some members, phrased to follow its name.
+pub type Sicknesses = BTreeMap<MemberId, String>;
+
+fn serious_problems(vitals: &Vitals) -> impl Iterator<Item = &Problem> {
+    let problems = vitals.fitness.iter().flat_map(|fitness| &fitness.problems);
+    problems.filter(|problem| problem.impact() >= Impact::Degraded)
 }
 
-/// Returns a sentence about each such member.
-pub(crate) fn describe_sick_members(members: &[MemberObservations]) -> Vec<String> {
-    let describe_member = |member: &MemberObservations| {
-        let description = describe(member.vitals.as_ref()?)?;
-        Some(format!("{} {description}", member.name))
+/// A problem that all servers have does not count. A restart makes it no worse, and the new version
+/// may be its remedy.
+fn describe(vitals: &Vitals, members: &[MemberObservations]) -> Option<String> {
+    if vitals.leader_id == 0 {
+        return Some("has no leader".into());
+    }
+    let is_shared = |own: &Problem| {
+        let all = members.iter().filter_map(|member| member.vitals.as_ref());
+        let mut servers = all.filter(|vitals| !vitals.fitness.iter().any(|f| f.is_witness));
+        servers.all(|server| {
+            serious_problems(server).any(|p| p.cause == own.cause && p.subject == own.subject)
+        })
     };
-    members.iter().filter_map(describe_member).collect()
+    let problem = serious_problems(vitals).find(|problem| !is_shared(problem))?;
+    Some(problem.description.clone())
+}
+
+/// Adds what the `members` report about themselves to `unfit`, the servers that have stepped aside.
+/// Those may have a problem that only their peers can see, such as a blocked port.
+pub(crate) fn find_sick_members(members: &[MemberObservations], unfit: Sicknesses) -> Sicknesses {
+    let reported = members.iter().filter_map(|member| {
+        let description = describe(member.vitals.as_ref()?, members)?;
+        Some((MemberId::new(member.member_id), description))
+    });
+    reported.chain(unfit).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use kontiki_proto::store::{Fitness, Problem};
+    use kontiki_proto::store::Fitness;
 
     use super::*;
 
-    #[test]
-    fn only_problems_of_the_store_count() {
-        let member = |name: &str, cause: &str, leader_id| {
-            let problem = Problem {
-                cause: cause.into(),
-                description: format!("has {cause}"),
-                ..Problem::default()
-            };
-            let fitness = Fitness {
-                problems: vec![problem],
-                ..Fitness::default()
-            };
-            let vitals = Vitals {
-                leader_id,
-                fitness: Some(fitness),
-                ..Vitals::default()
-            };
-            MemberObservations {
-                name: name.into(),
-                vitals: Some(vitals),
-                ..MemberObservations::default()
-            }
+    fn member(member_id: u64, problems: &[(&str, Impact)]) -> MemberObservations {
+        let problems = problems.iter().map(|(cause, impact)| Problem {
+            cause: (*cause).into(),
+            description: format!("has {cause}"),
+            impact: (*impact).into(),
+            ..Problem::default()
+        });
+        let fitness = Fitness {
+            problems: problems.collect(),
+            ..Fitness::default()
         };
-        let members = [
-            member("a", "webhook", 1),
-            member("b", "disk-full", 1),
-            member("c", "backup", 0),
+        let vitals = Vitals {
+            leader_id: 1,
+            fitness: Some(fitness),
+            ..Vitals::default()
+        };
+        MemberObservations {
+            member_id,
+            vitals: Some(vitals),
+            ..MemberObservations::default()
+        }
+    }
+
+    #[test]
+    fn member_is_sick_if_it_serves_worse_than_another() {
+        let webhook = ("webhook", Impact::Degraded);
+        let mut members = [
+            member(1, &[webhook, ("backup", Impact::None)]),
+            member(2, &[webhook, ("stored-data", Impact::Failed)]),
+            member(3, &[webhook]),
+            member(4, &[webhook]),
+            member(5, &[("disk-full", Impact::Degraded)]),
             MemberObservations::default(),
         ];
-        let expected = ["b has disk-full", "c has no leader"];
-        assert_eq!(describe_sick_members(&members), expected);
+        members[2].vitals.as_mut().unwrap().leader_id = 0;
+        let witness = members[4].vitals.as_mut().unwrap();
+        witness.fitness.as_mut().unwrap().is_witness = true;
+        let unfit = [(MemberId::new(4), "has a blocked port".into())];
+
+        let sick = find_sick_members(&members, unfit.into());
+        let sick = Vec::from_iter(sick.iter().map(|(id, text)| (id.get(), text.as_str())));
+        let expected = [
+            (2, "has stored-data"),
+            (3, "has no leader"),
+            (4, "has a blocked port"),
+            (5, "has disk-full"),
+        ];
+        assert_eq!(sick, expected);
     }
 }
