@@ -10,6 +10,7 @@ pub const FLOATING_MEMBER: usize = u32::MAX as usize;
 /// A period in which a server's machine had the floating address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerRecord {
+    /// The index of the server. The one after the last stands for a copy of a server.
     pub member: usize,
     /// With real processes, the first and the last ARP request that the machine answered.
     pub from: Nanos,

@@ -16,7 +16,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::watch;
 
 use super::cluster::LocalCluster;
-use super::net::FLOATING_IP;
+use super::net::{COPY_NETNS, FLOATING_IP};
 use crate::history::{AttemptRecord, Nanos, OwnerRecord, Record};
 use crate::load::dial::ServerPort;
 use crate::load::kv::RunContext;
@@ -48,6 +48,7 @@ pub(crate) struct FloatingObserver {
     socket: Socket,
     request: Vec<u8>,
     members: BTreeMap<Mac, usize>,
+    server_count: usize,
     /// The machines that answered the latest ARP request, and since when they have answered all.
     owners: Mutex<BTreeMap<usize, OwnerRecord>>,
 }
@@ -66,6 +67,10 @@ impl FloatingObserver {
         let mut members = BTreeMap::new();
         for (member, server) in cluster.servers.iter().enumerate() {
             members.insert(net.run_in_namespace(&server.netns, own_link)?.1, member);
+        }
+        if cluster.scope.netns_file(COPY_NETNS).exists() {
+            let (_, mac) = net.run_in_namespace(COPY_NETNS, own_link)?;
+            members.insert(mac, cluster.servers.len());
         }
         let (link, mac) = own_link()?;
         let protocol = Protocol::from(i32::from(ETHERTYPE_ARP.to_be()));
@@ -88,13 +93,15 @@ impl FloatingObserver {
             socket,
             request: request.concat(),
             members,
+            server_count: cluster.servers.len(),
             owners: Mutex::default(),
         })
     }
 
-    /// Returns the server that has the address.
+    /// Returns the server that has the address, unless that is a copy.
     pub(crate) fn holder(&self) -> Option<usize> {
-        self.owners.lock().keys().next().copied()
+        let owner = self.owners.lock().keys().next().copied();
+        owner.filter(|member| *member < self.server_count)
     }
 
     /// Records owners and attempts until `stopped` is set.

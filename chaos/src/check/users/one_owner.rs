@@ -13,7 +13,7 @@ pub fn check(history: &History) -> Outcome {
             .header
             .members
             .get(member)
-            .map_or("", String::as_str)
+            .map_or("a copy of a server", String::as_str)
     };
     for (index, earlier) in history.owners.iter().enumerate() {
         tally.count("periods with an owner");

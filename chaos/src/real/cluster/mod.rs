@@ -390,11 +390,8 @@ impl LocalCluster {
         let index = self.servers.len();
         let name = host.name.clone();
         let ServerAddresses { client, peer, api } = self.addresses[index];
-        let mut listen = self.addresses[index];
+        let listen = self.listen_addresses(index, self.addresses[index]);
         let floating = self.floating_api().filter(|_| !self.is_witness(index));
-        if floating.is_some() {
-            listen.api.set_ip(Ipv4Addr::UNSPECIFIED.into());
-        }
         let mut flags = server_flags(&name, &disk.path().join("data"), listen);
         flags.extend(floating.map(|api| flag("floating-address", api.ip())));
         flags.extend(
@@ -603,6 +600,18 @@ impl LocalCluster {
     pub(crate) fn floating_api(&self) -> Option<SocketAddr> {
         let api = ServerAddresses::well_known(net::FLOATING_IP.into()).api;
         self.topology.floating_address.then_some(api)
+    }
+
+    /// Returns where a server with the addresses `own` must listen to serve the floating address too.
+    pub(crate) fn listen_addresses(
+        &self,
+        server: usize,
+        mut own: ServerAddresses,
+    ) -> ServerAddresses {
+        if self.topology.floating_address && !self.is_witness(server) {
+            own.api.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        }
+        own
     }
 
     pub(crate) fn floating_port(&self) -> Option<ServerPort> {

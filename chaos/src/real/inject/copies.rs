@@ -28,13 +28,14 @@ impl Injector {
         duration: Duration,
         id: u32,
     ) -> Proof {
-        let server = &self.cluster.servers[targets.single_server()?];
+        let index = targets.single_server()?;
+        let server = &self.cluster.servers[index];
         let _reserved = self.reserve_extra_machines()?;
         let data_dir = server.disk.path().join("data");
         let copy = self.snapshot(&server.process, &data_dir, id).await?;
         let addresses = server_addresses(COPY_NETNS);
         let mut arguments = operator::service_arguments(&server.host, "server");
-        arguments.extend(addresses.flags());
+        arguments.extend(self.cluster.listen_addresses(index, addresses).flags());
         arguments.push(flag("advertise-address", addresses.api.ip()));
         arguments.push(flag("data-dir", copy.display()));
         let proof = self.run_copy(&server.host, arguments, duration, id).await;
