@@ -55,6 +55,22 @@ fn wait_for_owner(cluster: &CriCluster, addresses: &[IpAddr], node: usize) {
     }
 }
 
+fn assert_link_without_carrier_is_not_offered(cluster: &CriCluster) {
+    let links = "for n in 7 8; do
+        ip link add a$n type veth peer name b$n; ip address add 10.7$n.0.1/24 dev a$n; ip link set a$n up
+        done; ip link set b7 up
+        until ip link show a7 | grep -q 'state UP'; do sleep 0.1; done";
+    on_node(cluster, 0, links).expect_ok();
+    // The agent lists its subnets again when its annotation changes.
+    cluster.kubectl("annotate node node-1 kontiki.dev/subnets-");
+    cluster.wait_for_output("get node node-1 -o yaml", "10.77.0.0/24");
+    assert!(
+        !cluster
+            .kubectl("get node node-1 -o yaml")
+            .contains("10.78.0.0/24")
+    );
+}
+
 #[test]
 fn service_addresses_leave_a_node_that_has_no_endpoint_is_cut_off_or_freezes() {
     let Some(cluster) = start(
@@ -77,6 +93,8 @@ fn service_addresses_leave_a_node_that_has_no_endpoint_is_cut_off_or_freezes() {
         let kubelet = TcpStream::connect_timeout(&(address, 10_250).into(), CONNECT_TIMEOUT);
         assert_eq!(kubelet.unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }
+
+    assert_link_without_carrier_is_not_offered(&cluster);
 
     // A node that reaches no server can learn of the new holder only from its announcement.
     set_policy("Cluster");

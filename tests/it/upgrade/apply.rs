@@ -10,6 +10,8 @@ const OLD: &str = env!("CARGO_PKG_VERSION");
 const NEW: &str = "9.9.9";
 const TRUST: &str = "--release-key /mnt/release.pub";
 const CRASH: &str = "make-release /mnt/crash 9.9.9 'kill -SEGV $$'";
+const CUT_OFF: &str = "nft 'add table t; add chain t c { type filter hook output priority 0; }; \
+    add rule t c tcp dport 6443 drop'";
 /// Exists while a machine's new binary is on trial.
 const TRIAL: &str = "/var/lib/kontiki/upgrade/trial.json";
 
@@ -112,7 +114,7 @@ fn every_obstacle_has_a_clear_outcome() {
     site.run("w1", "mount -o remount,size=50% /var/lib");
 
     // The servers get a good release, which is changed before the node has fetched it.
-    site.run("w1", "nft 'add table t; add chain t c { type filter hook output priority 0; }; add rule t c tcp dport 6443 drop'");
+    site.run("w1", CUT_OFF);
     site.run(ADMIN, &format!("{downgrade} &>first.log & first=$!"));
     site.wait(ADMIN, "kontiki upgrade status | grep 'is running'");
     site.fails_with(
@@ -136,6 +138,18 @@ fn every_obstacle_has_a_clear_outcome() {
     site.fails_with("wait $first || ! cat first.log", "cancelled it");
     site.wait("w1", &format!("! ls {TRIAL}"));
     assert_all_run(&mut site, OLD, &services);
+
+    // A node that is removed in its turn holds nothing up.
+    site.run("w2", "own-binary");
+    site.install("w2", "agent", &format!("{TRUST} --simulate-pods"));
+    site.wait(ADMIN, "kontiki upgrade status | grep '^w2 .*linux-'");
+    site.run("w2", CUT_OFF);
+    site.run(
+        ADMIN,
+        "kontiki upgrade apply /mnt/crash --skip c1,w1 &>first.log & first=$!",
+    );
+    site.wait(ADMIN, "grep 'agent w2' first.log");
+    site.run(ADMIN, "kontiki machine remove w2 && wait $first");
 
     let package = "mkdir -p /var/lib/dpkg/info; cd /var/lib/dpkg; \
         printf 'Package: kontiki\\nStatus: install ok installed\\nVersion: 1\\nArchitecture: all\\n' >status; \
