@@ -1,14 +1,16 @@
 //! Unpacks a new binary beside the installed one, and asks it what it is.
 
 use std::fs::{self, File};
-use std::io::BufReader;
+use std::io::{self, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_base::format::MAX_SUPPORTED_FORMAT;
 use serde::{Deserialize, Serialize};
+use tokio::process::Command;
 
 use super::checksums::OWN_VERSION;
 use super::installation::Installation;
@@ -19,6 +21,7 @@ const BINARY_IN_ARCHIVE: &str = "bin/kontiki";
 /// An upgrade leaves this much free on a disk, which the store or the pods may share.
 const RESERVED_BYTES: u64 = 256 << 20;
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The output of `kontiki upgrade inspect`. Every version must keep these keys.
 #[derive(Debug, Serialize, Deserialize)]
@@ -80,7 +83,7 @@ fn unpack(archive: &Path, target: &Path) -> Result<()> {
         }
         check_free_space(&target.with_file_name(""), entry.size())?;
         let mut file = File::create_new(target)?;
-        std::io::copy(&mut BufReader::with_capacity(1 << 20, entry), &mut file)?;
+        io::copy(&mut BufReader::with_capacity(1 << 20, entry), &mut file)?;
         // A server's umask would keep other users from running the binary.
         file.set_permissions(fs::Permissions::from_mode(0o755))?;
         return Ok(file.sync_all()?);
@@ -88,12 +91,25 @@ fn unpack(archive: &Path, target: &Path) -> Result<()> {
     bail!("the archive has no {BINARY_IN_ARCHIVE}")
 }
 
+/// A child that another thread forked while the binary was being written has it open for writing,
+/// until that child runs its own program. The kernel does not run the binary until then.
+async fn output_when_not_busy(command: &mut Command) -> io::Result<Output> {
+    loop {
+        match command.output().await {
+            Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => {
+                tokio::time::sleep(BUSY_RETRY_DELAY).await;
+            }
+            result => return result,
+        }
+    }
+}
+
 /// The binary fails if it could not start with the configuration file.
 async fn inspect(binary: &Path, config: &Path) -> Result<Inspection> {
-    let mut command = tokio::process::Command::new(binary);
+    let mut command = Command::new(binary);
     command.args(["upgrade", "inspect"]).arg(config);
     command.kill_on_drop(true);
-    let output = tokio::time::timeout(INSPECT_TIMEOUT, command.output())
+    let output = tokio::time::timeout(INSPECT_TIMEOUT, output_when_not_busy(&mut command))
         .await
         .ok()
         .with_context(|| format!("it has not responded within {INSPECT_TIMEOUT:?}"))??;
@@ -142,6 +158,21 @@ mod tests {
             binary: dir.path().join("kontiki"),
         };
         stage(&installation, &path).await
+    }
+
+    #[tokio::test]
+    async fn binary_is_run_when_its_last_writer_has_closed_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let binary = dir.path().join("kontiki");
+        let script = "#!/bin/sh\necho '{\"version\": \"1.0.0\", \"maxFormat\": 2}'";
+        fs::write(&binary, script).unwrap();
+        fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
+        let writer = File::options().append(true).open(&binary).unwrap();
+
+        let mut inspection = Box::pin(inspect(&binary, dir.path()));
+        assert!(futures::poll!(&mut inspection).is_pending());
+        drop(writer);
+        assert_eq!(inspection.await.unwrap().version, "1.0.0");
     }
 
     #[tokio::test]
