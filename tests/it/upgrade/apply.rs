@@ -171,7 +171,7 @@ fn every_obstacle_has_a_clear_outcome() {
         "sed -i '/^server:/a\\  unknown: 1' /etc/kontiki/config.yaml",
     );
     site.fails_with(
-        "kontiki upgrade apply /mnt/new",
+        "kontiki upgrade apply /mnt/new --skip w1",
         "The machine was not changed",
     );
     site.run("c1", "sed -i '/^  unknown: 1/d' /etc/kontiki/config.yaml");
