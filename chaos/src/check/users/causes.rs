@@ -13,6 +13,8 @@ pub struct Diagnosis {
     harmless: &'static [&'static str],
     /// Whether the cluster repairs the fault by itself. Status must name it however short it was.
     pub heals_itself: bool,
+    /// Whether the server may end the fault by exiting.
+    pub may_exit: bool,
 }
 
 const fn server(
@@ -26,6 +28,7 @@ const fn server(
         side_effects,
         harmless: &[],
         heals_itself: false,
+        may_exit: false,
     }
 }
 
@@ -62,8 +65,8 @@ const DIAGNOSES: &[Diagnosis] = &[
     server("port-block/peer/in", DOWN, &["behind"]),
     server("port-block/peer/out", &["cannot-reach-peers"], &["behind"]),
     server("port-block/peer/both", &["unreachable", "cannot-reach-peers"], &["behind"]),
-    server("hang", &["api-unreachable"], &["controllers"]),
-    server("fd-exhaustion", &["file-descriptors"], &["unreachable", "api-unreachable", "cannot-reach-peers", "behind", "backup", "backup-failing", "backup-location-unavailable"]),
+    Diagnosis { may_exit: true, ..server("hang", &["api-unreachable"], &["controllers"]) },
+    Diagnosis { may_exit: true, ..server("fd-exhaustion", &["file-descriptors"], &["unreachable", "api-unreachable", "cannot-reach-peers", "behind", "backup", "backup-failing", "backup-location-unavailable"]) },
     server("memory-limit", &["memory"], &[]),
     server("disk-fill", &["disk-full"], CANNOT_WRITE),
     server("disk-full", &["disk-full"], CANNOT_WRITE),

@@ -28,6 +28,9 @@ const MIN_OBSERVATION_PERIOD: Nanos = 8 * SECOND;
 /// refreshes it every 4 s.
 const GAUGE_LAG: Nanos = 5 * SECOND;
 
+/// The connections of an exiting server close up to this long before the harness sees the exit.
+const EXIT_LAG: Nanos = SECOND;
+
 /// The ways in which a status report can be wrong.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Defect {
@@ -146,7 +149,7 @@ impl<'a> Situation<'a> {
 /// covered the fault.
 fn check_coverage(history: &History, fault: &FaultRecord, tally: &mut Tally) {
     let from = fault.onset() + DETECTION_TIMEOUT;
-    let until = history.repair_time(fault);
+    let until = surely_in_effect_until(history, fault);
     if until < from + MIN_OBSERVATION_PERIOD || !is_majority_healthy(history, fault.at, until) {
         return;
     }
@@ -196,7 +199,13 @@ pub fn polled_members(history: &History) -> BTreeSet<usize> {
 
 fn is_detectable(history: &History, fault: &FaultRecord, sample: &StatusSample) -> bool {
     fault.onset() + DETECTION_TIMEOUT <= sample.at
-        && sample.returned_at <= history.repair_time(fault)
+        && sample.returned_at <= surely_in_effect_until(history, fault)
+}
+
+fn surely_in_effect_until(history: &History, fault: &FaultRecord) -> Nanos {
+    let may_exit = causes::find(&fault.kind, &fault.variant).is_some_and(|row| row.may_exit);
+    let lag = if may_exit { EXIT_LAG } else { 0 };
+    history.repair_time(fault).saturating_sub(lag)
 }
 
 pub fn is_healthy_during(history: &History, fault: &FaultRecord, member: usize) -> bool {
@@ -344,6 +353,21 @@ mod tests {
             let violation = first_violation(&blocked_port(&reports));
             assert!(violation.contains(expected), "{reports:?}: {violation}");
         }
+    }
+
+    #[test]
+    fn hung_server_may_be_unreachable_just_before_the_harness_sees_its_exit() {
+        let violation = |kind, variant, exit_second| {
+            let reports = [
+                (30..exit_second, "a", "api-unreachable"),
+                (exit_second..60, "a", "unreachable"),
+            ];
+            let history = history_with_fault(kind, variant, &[0]);
+            first_violation(&with_reports(history, &reports))
+        };
+        assert_eq!(violation("hang", "", 49), "");
+        assert!(violation("hang", "", 48).contains("28 s into hang"));
+        assert!(violation("port-block", "api/in", 49).contains("29 s into port-block"));
     }
 
     #[test]
