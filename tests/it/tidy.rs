@@ -16,6 +16,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("proto/base", "machinery"),
     ("proto/experiment", "machinery"),
     ("proto", "machinery base"),
+    ("store/histogram", ""),
     ("store/mvcc", "machinery base"),
     ("store", "machinery base proto mvcc"),
     ("apiserver/schemagen", ""),
