@@ -10,8 +10,8 @@ use kontiki_tests::run;
 #[test]
 fn every_protocol_is_measured_and_a_mask_shrinks_a_list() {
     kontiki_tests::take_turn();
-    let args = "bench kube --start --run typed-get,typed-watch,list-size --pods 100 --clients 4 \
-                --watchers 2 --repeat 1";
+    let args = "bench kube --start --run protobuf-list,typed-get,typed-watch,list-size --pods 100 \
+                --clients 4 --watchers 2 --repeat 1";
     let output = run(
         Command::new(kontiki_binary()).args(args.split(' ')),
         Duration::from_secs(600),
@@ -27,6 +27,8 @@ fn every_protocol_is_measured_and_a_mask_shrinks_a_list() {
             assert!(last_cell(&format!("| {workload} | measured | {protocol} |")) > 0.0);
         }
     }
+    assert!(output.contains("\n| protobuf-list | "), "{output}");
+    assert!(output.contains("version: v1."), "{output}");
     let masked = last_cell("| list-size | measured | gRPC | metadata.labels,");
     assert!(masked < 0.2, "{output}");
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum as _};
+use futures::future::try_join_all;
 use indicatif::ProgressBar;
 use kontiki_client::kube::{KubeClient, Method};
 use kontiki_cluster::cli::OutputArgs;
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::load::{LoadArgs, Workload};
 use super::protocols;
-use super::servers::{Servers, StartArgs};
+use super::servers::{Servers, StartArgs, server_version};
 use super::target::TargetServer;
 use crate::process::procfs;
 use crate::stats::Summary;
@@ -128,6 +129,9 @@ async fn compare(args: &KubeBenchArgs, clients: Vec<(KubeClient, Option<u32>)>) 
 }
 
 async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
+    let versions = try_join_all(targets.iter().map(|target| server_version(&target.kube))).await?;
+    args.output
+        .progress(format!("version: {}\n", versions.join(" / ")));
     let mut memory = vec![("before", resident_megabytes(targets).await?)];
     args.output.progress(
         "| workload | per second | p50, ms | p99, ms | CPU, µs per operation |\n\
@@ -143,41 +147,7 @@ async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
         selected.partition(|workload| workload.compares_protocols());
     let mut results = Vec::new();
     for workload in workloads {
-        let name = workload.name();
-        let progress = ProgressBar::new(u64::from(args.size.repeat) * targets.len() as u64);
-        let mut rounds = vec![Vec::new(); targets.len()];
-        for round in 0..args.size.repeat {
-            for (target, rounds) in targets.iter().zip(&mut rounds) {
-                rounds.push(
-                    target
-                        .run_round(workload, args.size, round)
-                        .await
-                        .with_context(|| format!("{name} in {}", target.namespace))?,
-                );
-                progress.inc(1);
-            }
-        }
-        progress.finish_and_clear();
-        let median = |rounds: &[[f64; 4]], column: usize| {
-            Summary::from_values(rounds.iter().map(|round| round[column]).collect())
-                .unwrap_or_default()
-                .median
-        };
-        // Each column has one value for each server.
-        let columns: [Vec<f64>; 4] = std::array::from_fn(|column| {
-            rounds.iter().map(|rounds| median(rounds, column)).collect()
-        });
-        let [per_second, p50_ms, p99_ms, cpu_us] = &columns;
-        results.push(json!({
-            "workload": name,
-            "per_second": per_second,
-            "p50_ms": p50_ms,
-            "p99_ms": p99_ms,
-            "cpu_us": cpu_us,
-        }));
-        let cells = columns.map(|values| format_cell(&values));
-        args.output
-            .progress(format!("| {name} | {} |", cells.join(" | ")));
+        results.push(run_workload(args, targets, workload).await?);
         if workload == Workload::Create {
             memory.push(("with the pods", resident_megabytes(targets).await?));
         }
@@ -185,7 +155,7 @@ async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
     memory.push(("at the end", resident_megabytes(targets).await?));
     if let Some(duration) = args.churn {
         eprintln!("replacing pods for {duration:?}");
-        futures::future::try_join_all(
+        try_join_all(
             targets
                 .iter()
                 .map(async |target| target.pods(args.size).churn(duration).await),
@@ -212,14 +182,57 @@ async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
     )
     .await?;
     output.finish(&json!({
+        "versions": versions,
         "workloads": results,
         "memory_mb": Value::from_iter(memory),
         "protocols": protocols,
     }))
 }
 
+/// Runs a workload on each server in turn, prints its row and returns it.
+async fn run_workload(
+    args: &KubeBenchArgs,
+    targets: &[TargetServer],
+    workload: Workload,
+) -> Result<Value> {
+    let name = workload.name();
+    let progress = ProgressBar::new(u64::from(args.size.repeat) * targets.len() as u64);
+    let mut rounds = vec![Vec::new(); targets.len()];
+    for round in 0..args.size.repeat {
+        for (target, rounds) in targets.iter().zip(&mut rounds) {
+            rounds.push(
+                target
+                    .run_round(workload, args.size, round)
+                    .await
+                    .with_context(|| format!("{name} in {}", target.namespace))?,
+            );
+            progress.inc(1);
+        }
+    }
+    progress.finish_and_clear();
+    let median = |rounds: &[[f64; 4]], column: usize| {
+        Summary::from_values(rounds.iter().map(|round| round[column]).collect())
+            .unwrap_or_default()
+            .median
+    };
+    // Each column has one value for each server.
+    let columns: [Vec<f64>; 4] =
+        std::array::from_fn(|column| rounds.iter().map(|rounds| median(rounds, column)).collect());
+    let [per_second, p50_ms, p99_ms, cpu_us] = &columns;
+    let cells = columns.each_ref().map(|values| format_cell(values));
+    args.output
+        .progress(format!("| {name} | {} |", cells.join(" | ")));
+    Ok(json!({
+        "workload": name,
+        "per_second": per_second,
+        "p50_ms": p50_ms,
+        "p99_ms": p99_ms,
+        "cpu_us": cpu_us,
+    }))
+}
+
 async fn resident_megabytes(targets: &[TargetServer]) -> Result<Vec<f64>> {
-    futures::future::try_join_all(
+    try_join_all(
         targets
             .iter()
             .map(|target| async { anyhow::Ok(target.usage().await?.1 / 1e6) }),

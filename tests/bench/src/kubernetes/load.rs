@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_client::kube::{KubeClient, Method, StatusError, error_for_status};
+use kontiki_registry::protobuf;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -43,6 +44,8 @@ pub(super) enum Workload {
     Apply,
     /// List all pods as JSON; counts objects
     List,
+    /// List all pods as protobuf; counts objects
+    ProtobufList,
     /// List all pods as a kubectl table; counts objects
     Table,
     /// Patch pods while many clients watch; counts events, and times the patches
@@ -73,6 +76,15 @@ impl Workload {
     /// Returns whether the workload has a row for each protocol, in a table of its own.
     pub(super) fn compares_protocols(self) -> bool {
         matches!(self, Self::TypedGet | Self::TypedWatch | Self::ListSize)
+    }
+
+    /// Returns the `Accept` header of the workload's requests.
+    fn accept(self) -> &'static str {
+        match self {
+            Self::ProtobufList => protobuf::MEDIA_TYPE,
+            Self::Table => ACCEPT_TABLE,
+            _ => ACCEPT_JSON,
+        }
     }
 
     pub(super) fn name(self) -> String {
@@ -159,7 +171,7 @@ impl PodLoad<'_> {
         let size = self.size;
         let pod_numbers = (round..size.pods).step_by(size.repeat as usize);
         match workload {
-            Workload::List | Workload::Table => Ok(RoundResult {
+            Workload::List | Workload::ProtobufList | Workload::Table => Ok(RoundResult {
                 count: LISTS_PER_ROUND * size.pods,
                 ..self.run_requests(workload, 0..LISTS_PER_ROUND, 1).await?
             }),
@@ -302,21 +314,14 @@ impl PodLoad<'_> {
                 });
                 (Method::PATCH, format!("/{name}?fieldManager=bench"), config)
             }
-            Workload::List | Workload::Table => (Method::GET, String::new(), Value::Null),
+            Workload::List | Workload::ProtobufList | Workload::Table => {
+                (Method::GET, String::new(), Value::Null)
+            }
             _ => bail!("{} sends its own requests", workload.name()),
         };
         let start = Instant::now();
         let mut response = self
-            .send_request(
-                method,
-                &suffix,
-                if workload == Workload::Table {
-                    ACCEPT_TABLE
-                } else {
-                    ACCEPT_JSON
-                },
-                &body,
-            )
+            .send_request(method, &suffix, workload.accept(), &body)
             .await?;
         while response.chunk().await?.is_some() {}
         Ok(start.elapsed())

@@ -93,10 +93,13 @@ struct Member {
     args: Vec<String>,
 }
 
-pub(super) async fn is_kontiki(kube: &KubeClient) -> Result<bool> {
+pub(super) async fn server_version(kube: &KubeClient) -> Result<String> {
     let version = kube.get("/version").await?;
-    let version = version["gitVersion"].as_str();
-    Ok(version.is_some_and(|version| version.contains("kontiki")))
+    Ok(version["gitVersion"].as_str().unwrap_or("unknown").into())
+}
+
+pub(super) async fn is_kontiki(kube: &KubeClient) -> Result<bool> {
+    Ok(server_version(kube).await?.contains("kontiki"))
 }
 
 /// Re-executes this command in an isolated network namespace, because a kube-apiserver dials
