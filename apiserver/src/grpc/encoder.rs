@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{TryFutureExt as _, TryStreamExt as _};
 use kontiki_base::object::Gvk;
 use kontiki_proto::api;
 use kontiki_proto::memory::SMALL_BYTES;
@@ -13,13 +12,13 @@ use kontiki_registry::status::Status;
 use kontiki_typed::codec::Codec;
 use kontiki_typed::mask::{FieldMask, Shape};
 
-use super::encoding_cache::EncodingCache;
-use super::streams::{ResponseStream, regrouped};
+use super::convert::from_cached;
 use crate::error::Result;
 use crate::memory::objects::{BYTE_COPIES, READ_COPIES};
 use crate::memory::{self, estimate};
-use crate::response::grpc_status::to_tonic;
 use crate::storage::Storage;
+use crate::storage::cache::change::CachedObject;
+use crate::storage::cache::encodings::{Encoding, EncodingBudget, Encodings, Purpose};
 
 #[derive(Clone)]
 pub(super) enum Format {
@@ -43,8 +42,15 @@ pub(super) struct ObjectEncoder {
     format: Format,
     mask: Option<FieldMask>,
     /// Is equal for two encoders only if they give the same result for an object.
-    cache_key: Arc<str>,
-    cache: Arc<EncodingCache>,
+    name: String,
+    budget: Arc<EncodingBudget>,
+}
+
+/// The result of a get, before it is encoded.
+pub(super) enum Fetched {
+    Cached(Arc<ResourceType>, Arc<CachedObject>),
+    /// A `Scale`, or an object of an aggregated API.
+    Other(api::Object),
 }
 
 /// Returns the shape of the objects of a resource or its subresource.
@@ -61,9 +67,14 @@ fn shape_of<'a>(resource_type: &'a ResourceType, subresource: &str) -> Shape<'a>
 }
 
 impl ObjectEncoder {
+    /// Returns an encoder that leaves objects unchanged.
+    pub(super) fn json(storage: &Storage) -> Result<Self> {
+        Self::new(storage, Format::Json, &[], None, "")
+    }
+
     /// `resource_type` is `None` if this server does not know the objects' fields.
     pub(super) fn new(
-        cache: &Arc<EncodingCache>,
+        storage: &Storage,
         format: Format,
         fields: &[String],
         resource_type: Option<&ResourceType>,
@@ -75,6 +86,7 @@ impl ObjectEncoder {
         };
         let mask = FieldMask::parse(fields, shape)?;
         memory::keep(estimate::of_field_mask(fields))?;
+        // The codec and the mask may stem from an earlier schema than the objects that are read.
         let schema = resource_type.and_then(|t| Some(t.custom_schema.as_ref()?.hash()));
         let name = match format {
             Format::Json => "json",
@@ -84,9 +96,18 @@ impl ObjectEncoder {
         Ok(Self {
             format,
             mask,
-            cache_key: format!("{name} {} {}", schema.unwrap_or(0), fields.join(",")).into(),
-            cache: cache.clone(),
+            name: format!("{name} {} {}", schema.unwrap_or(0), fields.join(",")),
+            budget: storage.watch_cache.encoding_budget.clone(),
         })
+    }
+
+    /// Returns an encoder that shares its results with other calls.
+    pub(super) fn with_cache(self, resource_type: Arc<ResourceType>) -> CachingEncoder {
+        CachingEncoder {
+            encoding: Encoding::new(&self.budget, &resource_type, &self.name),
+            encoder: self,
+            resource_type,
+        }
     }
 
     fn changes_nothing(&self) -> bool {
@@ -107,30 +128,34 @@ impl ObjectEncoder {
     }
 
     /// Encodes the response to a get.
-    pub(super) async fn encode_read(&self, object: api::Object) -> Result<api::Object> {
-        self.reserve(std::slice::from_ref(&object)).await?;
-        self.encode_shared(object)
+    pub(super) async fn encode_fetched(self, fetched: Fetched) -> Result<api::Object> {
+        match fetched {
+            Fetched::Cached(resource_type, object) => {
+                let json = from_cached(&resource_type, &object);
+                self.with_cache(resource_type)
+                    .encode(json, &object.encodings, Purpose::Read)
+                    .await
+            }
+            Fetched::Other(object) => {
+                self.reserve(std::slice::from_ref(&object)).await?;
+                self.encode(object)
+            }
+        }
     }
 
-    /// Encodes an object that no other client is likely to read soon.
+    /// Encodes the objects of one message of an aggregated API.
+    pub(super) async fn encode_all(&self, objects: Vec<api::Object>) -> Result<Vec<api::Object>> {
+        self.reserve(&objects).await?;
+        objects.into_iter().map(|o| self.encode(o)).collect()
+    }
+
+    /// Encodes an object that is not in the watch cache.
     pub(super) fn encode(&self, object: api::Object) -> Result<api::Object> {
         // A large `Transact` response omits the contents of some objects.
         if self.changes_nothing() || object.raw.is_empty() {
             return Ok(object);
         }
         let raw = self.convert(&object)?;
-        Ok(with_raw(object, raw))
-    }
-
-    /// Encodes an object from the watch cache that other clients may read too.
-    fn encode_shared(&self, object: api::Object) -> Result<api::Object> {
-        if self.changes_nothing() {
-            return Ok(object);
-        }
-        let convert = || self.convert(&object);
-        let raw = self
-            .cache
-            .get_or_encode(&object.raw, &self.cache_key, convert)?;
         Ok(with_raw(object, raw))
     }
 
@@ -149,69 +174,53 @@ impl ObjectEncoder {
                 let Some(codec) = Codec::built_in(&kind).filter(|_| !is_custom) else {
                     return Ok(json);
                 };
-                let message = codec.encode(&json)?;
-                let (head, tail) = protobuf::envelope_around(&kind, message.len());
-                Ok([head, message, tail].concat().into())
+                Ok(protobuf::encode_envelope(&kind, &codec.encode(&json)?).into())
             }
         }
     }
+}
 
-    /// Encodes the objects of a list.
-    pub(super) fn encode_list(
-        self,
-        list: ResponseStream<api::ListResponse>,
-    ) -> ResponseStream<api::ListResponse> {
-        if self.changes_nothing() {
-            return list;
-        }
-        regrouped(self.encode_stream(list, |encoder, mut message| async move {
-            encoder.reserve(&message.items).await?;
-            let items = message.items.into_iter().map(|item| encoder.encode(item));
-            message.items = items.collect::<Result<_>>()?;
-            Ok(message)
-        }))
-    }
+/// Encodes the objects of one resource type, through the cache.
+pub(super) struct CachingEncoder {
+    pub(super) resource_type: Arc<ResourceType>,
+    encoder: ObjectEncoder,
+    encoding: Encoding,
+}
 
-    fn encode_stream<T: Send + 'static, F>(
-        self,
-        messages: ResponseStream<T>,
-        encode: fn(Arc<Self>, T) -> F,
-    ) -> ResponseStream<T>
-    where
-        F: Future<Output = Result<T>> + Send + 'static,
-    {
-        let encoder = Arc::new(self);
-        Box::pin(
-            messages.and_then(move |message| {
-                encode(encoder.clone(), message).map_err(|e| to_tonic(&e))
-            }),
-        )
-    }
-
-    pub(super) fn encode_watch(
-        self,
-        watch: ResponseStream<api::WatchResponse>,
-    ) -> ResponseStream<api::WatchResponse> {
-        if self.changes_nothing() {
-            return watch;
-        }
-        self.encode_stream(watch, |encoder, event| async move {
-            encoder.encode_event(event).await
-        })
-    }
-
-    pub(super) async fn encode_event(
+impl CachingEncoder {
+    /// Encodes `object`, which must be the served form of the owner of `encodings`.
+    pub(super) async fn encode(
         &self,
-        mut event: api::WatchResponse,
-    ) -> Result<api::WatchResponse> {
-        self.reserve(event.object.as_slice()).await?;
-        // The initial objects of a watch would push the recent events out of the cache.
-        event.object = match event.object {
-            Some(object) if event.revision == 0 => Some(self.encode(object)?),
-            Some(object) => Some(self.encode_shared(object)?),
-            None => None,
-        };
-        Ok(event)
+        object: api::Object,
+        encodings: &Encodings,
+        purpose: Purpose,
+    ) -> Result<api::Object> {
+        self.encoder.reserve(std::slice::from_ref(&object)).await?;
+        self.get_or_encode(object, encodings, purpose)
+    }
+
+    /// Encodes the objects of one message of a list.
+    pub(super) async fn encode_all(&self, batch: &[Arc<CachedObject>]) -> Result<Vec<api::Object>> {
+        let served = |cached: &Arc<CachedObject>| from_cached(&self.resource_type, cached);
+        let objects = Vec::from_iter(batch.iter().map(served));
+        self.encoder.reserve(&objects).await?;
+        std::iter::zip(objects, batch)
+            .map(|(object, cached)| self.get_or_encode(object, &cached.encodings, Purpose::Read))
+            .collect()
+    }
+
+    fn get_or_encode(
+        &self,
+        object: api::Object,
+        encodings: &Encodings,
+        purpose: Purpose,
+    ) -> Result<api::Object> {
+        if self.encoder.changes_nothing() {
+            return Ok(object);
+        }
+        let convert = || self.encoder.convert(&object);
+        let raw = self.encoding.get_or_encode(encodings, purpose, convert)?;
+        Ok(with_raw(object, raw))
     }
 }
 

@@ -11,8 +11,9 @@ use tonic::Request;
 
 use super::context::{CallContext, TonicResult};
 use super::convert;
+use super::encoder::ObjectEncoder;
 use super::state::GrpcApi;
-use super::streams::{self, ResponseStream};
+use super::streams::{Listed, ResponseStream};
 use crate::error::Result;
 use crate::history::queries::Filter;
 use crate::storage::list::{ListRequest, list_all_request};
@@ -122,6 +123,6 @@ impl GrpcApi {
         };
         let past = self.history.list_at(user, &list, request.time_ms).await?;
         context.warnings.extend(past.warning);
-        Ok(streams::list_stream(resource_type, past.page))
+        Ok(Listed::Local(resource_type, past.page).encode(ObjectEncoder::json(&self.storage)?))
     }
 }

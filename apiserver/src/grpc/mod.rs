@@ -8,11 +8,12 @@
 //! - `aggregated`: the same verbs for aggregated APIs.
 //! - `state`: [`GrpcApi`], which holds what they call, and authorizes requests.
 //! - `rest_bridge`: calls the REST handlers for what is HTTP by nature.
-//! - `encoder`, `encoding_cache`: apply a field mask and an encoding to the objects of a response.
 //! - `failover`: ends a call early at a server without a quorum, if its client asks for that.
 //! - `context`: the caller, the metadata and the warnings of one call.
 //! - `framing`: encodes the messages of a response stream.
-//! - `streams`, `convert`: convert between messages and the types of the verbs.
+//! - `streams`: the responses of lists and watches.
+//! - `encoder`: applies a field mask and an encoding to the objects of a response.
+//! - `convert`: converts between messages and the types of the verbs.
 //! - `results`: what the response to a write shows of its object.
 
 mod aggregated;
@@ -20,7 +21,6 @@ mod context;
 mod convert;
 mod discovery;
 mod encoder;
-pub(crate) mod encoding_cache;
 mod failover;
 mod framing;
 mod history;

@@ -6,8 +6,9 @@ use kontiki_registry::warnings;
 
 use super::context::{CallContext, trace_object_ref, trace_target};
 use super::convert::{self, FULL_OBJECT_SUBRESOURCES};
+use super::encoder::Fetched;
 use super::state::{GrpcApi, authz_target, check_verb_supported};
-use super::streams::{self, ResponseStream};
+use super::streams::{Listed, Watched};
 use crate::authz::AccessDetails;
 use crate::error::Result;
 use crate::memory;
@@ -27,10 +28,12 @@ impl GrpcApi {
         &self,
         context: &mut CallContext,
         request: &api::GetRequest,
-    ) -> Result<api::Object> {
+    ) -> Result<Fetched> {
         trace_object_ref(request.r#ref.as_ref());
         if let Some((remote, object)) = self.remote_object(request.r#ref.as_ref()) {
-            return Box::pin(remote.get(context, object, request.revision)).await;
+            return Box::pin(remote.get(context, object, request.revision))
+                .await
+                .map(Fetched::Other);
         }
         let user = &context.user;
         let object_ref = convert::resolve_ref(&self.storage, request.r#ref.as_ref())?;
@@ -67,14 +70,13 @@ impl GrpcApi {
             .await?;
         match object_ref.subresource.as_str() {
             name if FULL_OBJECT_SUBRESOURCES.contains(&name) => {
-                Ok(convert::from_cached(&target.resource_type, &object))
+                Ok(Fetched::Cached(target.resource_type.clone(), object))
             }
             "scale" => {
                 let paths = ScalePaths::for_resource(&self.storage, &target.resource_type);
-                Ok(convert::from_json(&scale::from_parent(
-                    &paths,
-                    &to_served_version(&target.resource_type, object.value()),
-                )?))
+                let parent = to_served_version(&target.resource_type, object.value());
+                let scale = scale::from_parent(&paths, &parent)?;
+                Ok(Fetched::Other(convert::from_json(&scale)))
             }
             other => Err(convert::unsupported_subresource("Get", other)),
         }
@@ -84,10 +86,12 @@ impl GrpcApi {
         &self,
         context: &mut CallContext,
         request: &api::ListRequest,
-    ) -> Result<ResponseStream<api::ListResponse>> {
+    ) -> Result<Listed> {
         trace_target(request.resource.as_ref(), &request.namespace, "");
         if let Some(remote) = self.remote(request.resource.as_ref()) {
-            return Box::pin(remote.list(context, request)).await;
+            return Box::pin(remote.list(context, request))
+                .await
+                .map(Listed::Aggregated);
         }
         let user = &context.user;
         let list = convert::list_request(&self.storage, request)?;
@@ -105,20 +109,19 @@ impl GrpcApi {
             .warnings
             .extend(self.deprecation_warnings(&resource_type));
         self.verbs.check_list_revision(user, "list", &list).await?;
-        Ok(streams::list_stream(
-            resource_type,
-            self.verbs.list(&list).await?,
-        ))
+        Ok(Listed::Local(resource_type, self.verbs.list(&list).await?))
     }
 
     pub(super) async fn watch_objects(
         &self,
         context: &mut CallContext,
         request: &api::WatchRequest,
-    ) -> Result<ResponseStream<api::WatchResponse>> {
+    ) -> Result<Watched> {
         trace_target(request.resource.as_ref(), &request.namespace, "");
         if let Some(remote) = self.remote(request.resource.as_ref()) {
-            return Box::pin(remote.watch(context, request)).await;
+            return Box::pin(remote.watch(context, request))
+                .await
+                .map(Watched::Aggregated);
         }
         let user = &context.user;
         let resource_type = convert::resolve_resource(&self.storage, request.resource.as_ref())?;
@@ -155,9 +158,9 @@ impl GrpcApi {
             send_initial_events_end: true,
             timeout,
         };
-        Ok(streams::watch_stream(
+        Ok(Watched::Local(
             resource_type,
-            self.verbs.watch(watch).await?,
+            Box::new(self.verbs.watch(watch).await?),
         ))
     }
 }

@@ -36,7 +36,7 @@ impl GrpcApi {
             masked.and_then(|r| convert::resolve_resource(&self.storage, Some(r)).ok());
         let format = Format::of(encoding, &self.storage);
         ObjectEncoder::new(
-            &self.encodings,
+            &self.storage,
             format,
             &fields,
             resource_type.as_deref(),
@@ -65,7 +65,7 @@ impl Resources for GrpcApi {
             let object = self.get_object(&mut context, &request).await?;
             let target = request.r#ref.unwrap_or_default();
             let encoder = self.encoder(&context, target.resource.as_ref(), &target.subresource)?;
-            encoder.encode_read(object).await
+            encoder.encode_fetched(object).await
         };
         let result = result.await;
         context.respond(result)
@@ -75,15 +75,17 @@ impl Resources for GrpcApi {
         let (mut context, request) = CallContext::split(request);
         let list = self.list_objects(&mut context, &request).await;
         let encoder = || self.encoder(&context, request.resource.as_ref(), "");
-        context.respond_with_stream(list.and_then(|list| Ok(encoder()?.encode_list(list))))
+        context.respond_with_stream(list.and_then(|list| Ok(list.encode(encoder()?))))
     }
 
     async fn watch(&self, request: Request<api::WatchRequest>) -> TonicResult<Self::WatchStream> {
         let (mut context, request) = CallContext::split(request);
         let watch = self.watch_objects(&mut context, &request).await;
-        let watch = watch.and_then(|watch| failover::stream(&self.storage, &context, watch));
-        let encoder = || self.encoder(&context, request.resource.as_ref(), "");
-        context.respond_with_stream(watch.and_then(|watch| Ok(encoder()?.encode_watch(watch))))
+        let events = watch.and_then(|watch| {
+            let encoder = self.encoder(&context, request.resource.as_ref(), "")?;
+            failover::stream(&self.storage, &context, watch.encode(encoder))
+        });
+        context.respond_with_stream(events)
     }
 
     async fn survey(

@@ -6,7 +6,6 @@ use kontiki_registry::authz::{self, User};
 use kontiki_registry::resource_type::{ResourceType, Verb};
 use kontiki_registry::status::Status;
 
-use super::encoding_cache::EncodingCache;
 use super::rest_bridge::RestBridge;
 use crate::authz::AccessDetails;
 use crate::authz::Authorizer;
@@ -29,7 +28,6 @@ pub(crate) struct GrpcApi {
     pub(crate) subresources: Arc<Subresources>,
     pub(crate) aggregator: Arc<Aggregator>,
     pub(crate) bridge: RestBridge,
-    pub(crate) encodings: Arc<EncodingCache>,
 }
 
 impl GrpcApi {

@@ -4,33 +4,94 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use futures::{Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use kontiki_base::{Revision, limits};
 use kontiki_proto::api;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
 use super::convert::{from_cached, from_json};
+use super::encoder::{CachingEncoder, ObjectEncoder};
 use crate::memory;
 use crate::response::grpc_status::to_tonic;
 use crate::storage::Storage;
 use crate::storage::cache::change::{CachedObject, Change, EventType};
+use crate::storage::cache::encodings::Purpose;
 use crate::storage::cache::quorum;
 use crate::storage::list::{ContinueToken, ListPage};
-use crate::storage::versions::{bytes_to_serve, is_object_served_as_stored, to_served_version};
-use crate::verbs::watch::{Watch, WatchItem, parse_event_object};
+use crate::storage::versions::{
+    bytes_to_serve, is_object_served_as_stored, parse_event_object, to_served_version,
+};
+use crate::verbs::watch::{Watch, WatchItem};
 
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
 
 /// Maximum number of objects in one list message, however small they are.
 const MAX_LIST_BATCH_OBJECTS: usize = 256;
 
+/// The result of a list, before it is encoded.
+pub(super) enum Listed {
+    Local(Arc<ResourceType>, ListPage),
+    Aggregated(ResponseStream<api::ListResponse>),
+}
+
+impl Listed {
+    pub(super) fn encode(self, encoder: ObjectEncoder) -> ResponseStream<api::ListResponse> {
+        match self {
+            Self::Local(resource_type, page) => {
+                list_stream(encoder.with_cache(resource_type), page)
+            }
+            Self::Aggregated(list) => regrouped(encode_each(
+                list,
+                encoder,
+                |encoder, mut message| async move {
+                    message.items = encoder.encode_all(message.items).await?;
+                    Ok(message)
+                },
+            )),
+        }
+    }
+}
+
+/// A watch that has started, before its events are encoded.
+pub(super) enum Watched {
+    Local(Arc<ResourceType>, Box<Watch>),
+    Aggregated(ResponseStream<api::WatchResponse>),
+}
+
+impl Watched {
+    pub(super) fn encode(self, encoder: ObjectEncoder) -> ResponseStream<api::WatchResponse> {
+        match self {
+            Self::Local(resource_type, watch) => {
+                watch_stream(encoder.with_cache(resource_type), *watch)
+            }
+            Self::Aggregated(watch) => {
+                encode_each(watch, encoder, |encoder, mut event| async move {
+                    let objects = Vec::from_iter(event.object);
+                    event.object = encoder.encode_all(objects).await?.pop();
+                    Ok(event)
+                })
+            }
+        }
+    }
+}
+
+fn encode_each<T: Send + 'static, F>(
+    messages: ResponseStream<T>,
+    encoder: ObjectEncoder,
+    encode: fn(Arc<ObjectEncoder>, T) -> F,
+) -> ResponseStream<T>
+where
+    F: Future<Output = Result<T, Status>> + Send + 'static,
+{
+    let encoder = Arc::new(encoder);
+    let encode = move |message| encode(encoder.clone(), message).map_err(|e| to_tonic(&e));
+    Box::pin(messages.and_then(encode))
+}
+
 /// Streams a list: first a message without objects that gives the revision, then the objects in
 /// batches.
-pub(super) fn list_stream(
-    resource_type: Arc<ResourceType>,
-    page: ListPage,
-) -> ResponseStream<api::ListResponse> {
+fn list_stream(encoder: CachingEncoder, page: ListPage) -> ResponseStream<api::ListResponse> {
     let head = api::ListResponse {
         revision: page.revision.get(),
         items: Vec::new(),
@@ -41,19 +102,17 @@ pub(super) fn list_stream(
             .unwrap_or_default(),
         remaining: page.remaining.and_then(|count| i64::try_from(count).ok()),
     };
+    let encoder = Arc::new(encoder);
     let convert = move |batch: Vec<Arc<CachedObject>>| {
-        let resource_type = resource_type.clone();
+        let encoder = encoder.clone();
         async move {
             tokio::task::yield_now().await;
             let bytes = batch
                 .iter()
-                .map(|object| bytes_to_serve(&resource_type, object, false))
+                .map(|object| bytes_to_serve(&encoder.resource_type, object, false))
                 .sum();
             memory::reserve_for_response(bytes).await?;
-            Ok(batch
-                .iter()
-                .map(|object| from_cached(&resource_type, object))
-                .collect())
+            encoder.encode_all(&batch).await
         }
     };
     let stored = batches(page.items.into_iter(), |object| object.bytes.len());
@@ -85,9 +144,7 @@ fn with_head(
 }
 
 /// Splits the messages of a list again, after defaults or an encoding have enlarged their objects.
-pub(super) fn regrouped(
-    list: ResponseStream<api::ListResponse>,
-) -> ResponseStream<api::ListResponse> {
+fn regrouped(list: ResponseStream<api::ListResponse>) -> ResponseStream<api::ListResponse> {
     let split = |mut message: api::ListResponse| {
         let items = std::mem::take(&mut message.items);
         let held = memory::hold(items.iter().map(|object| object.raw.len()).skip(1).sum());
@@ -167,14 +224,11 @@ pub(super) fn event(
 
 /// Streams a watch. An event that is not the last of its revision carries the previous revision, so
 /// a client that resumes from it misses nothing.
-pub(super) fn watch_stream(
-    resource_type: Arc<ResourceType>,
-    watch: Watch,
-) -> ResponseStream<api::WatchResponse> {
+fn watch_stream(encoder: CachingEncoder, watch: Watch) -> ResponseStream<api::WatchResponse> {
     // Converting an event can copy its object, so that waits until the client can receive it.
-    let state = Box::new((watch, VecDeque::new(), resource_type));
+    let state = Box::new((watch, VecDeque::new(), encoder));
     let events = stream::try_unfold(state, |mut state| async move {
-        let (watch, batch, resource_type) = &mut *state;
+        let (watch, batch, encoder) = &mut *state;
         if batch.is_empty() {
             *batch = watch.next().await.transpose()?.unwrap_or_default().into();
         }
@@ -182,7 +236,7 @@ pub(super) fn watch_stream(
             return Ok(None);
         };
         Ok(Some((
-            to_watch_response(resource_type, &item, batch.front()).await?,
+            to_watch_response(encoder, &item, batch.front()).await?,
             state,
         )))
     });
@@ -191,26 +245,28 @@ pub(super) fn watch_stream(
 
 /// Converts an event. `next` is the following event of the same batch.
 pub(super) async fn to_watch_response(
-    resource_type: &ResourceType,
+    encoder: &CachingEncoder,
     item: &WatchItem,
     next: Option<&WatchItem>,
 ) -> Result<api::WatchResponse, Status> {
+    let resource_type = &encoder.resource_type;
     memory::reserve_for_response(item.bytes_to_serve(resource_type, false)).await?;
     let continues =
         |revision| matches!(next, Some(WatchItem::Change(_, c)) if c.revision == revision);
     Ok(match item {
         // Resuming from an object of the initial state would skip the others: only the bookmark
         // that ends them has a revision.
-        WatchItem::Initial(object) => event(
-            api::EventType::Added,
-            Some(from_cached(resource_type, object)),
-            0,
-        ),
-        WatchItem::Change(kind, change) => event(
-            event_type(*kind),
-            Some(event_object(resource_type, *kind, change)?),
-            change.revision.get() - i64::from(continues(change.revision)),
-        ),
+        WatchItem::Initial(object) => {
+            let json = from_cached(resource_type, object);
+            let encoded = encoder.encode(json, &object.encodings, Purpose::Read);
+            event(api::EventType::Added, Some(encoded.await?), 0)
+        }
+        WatchItem::Change(kind, change) => {
+            let json = event_object(resource_type, *kind, change)?;
+            let encoded = encoder.encode(json, change.encodings(*kind), Purpose::Event);
+            let revision = change.revision.get() - i64::from(continues(change.revision));
+            event(event_type(*kind), Some(encoded.await?), revision)
+        }
         WatchItem::Bookmark(revision, _) => event(api::EventType::Bookmark, None, revision.get()),
     })
 }

@@ -66,7 +66,7 @@ impl GrpcApi {
         // have to derive its message.
         let encoder = || {
             ObjectEncoder::new(
-                &self.encodings,
+                &self.storage,
                 Format::Typed(method.codec()?),
                 &fields,
                 Some(&method.service.resource_type),
@@ -76,16 +76,16 @@ impl GrpcApi {
         let reply = match &call {
             Call::List(request) => {
                 let list = self.list_objects(context, request).await?;
-                return Ok(encoder()?.encode_list(list).map_ok(Reply::list).boxed());
+                return Ok(list.encode(encoder()?).map_ok(Reply::list).boxed());
             }
             Call::Watch(request) => {
                 let watch = self.watch_objects(context, request).await?;
-                let watch = streams::with_failover(&self.storage, watch)?;
-                return Ok(encoder()?.encode_watch(watch).map_ok(Reply::event).boxed());
+                let watch = streams::with_failover(&self.storage, watch.encode(encoder()?))?;
+                return Ok(watch.map_ok(Reply::event).boxed());
             }
             Call::Get(request) => {
                 let object = self.get_object(context, request).await?;
-                Reply::Message(encoder()?.encode_read(object).await?.raw)
+                Reply::Message(encoder()?.encode_fetched(object).await?.raw)
             }
             write => Box::pin(self.write_typed(context, method, write, encoder)).await?,
         };

@@ -1,19 +1,17 @@
 //! The `kontiki.api.v1.Watches` service: one stream with the changes of several resource types.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_base::limits;
 use kontiki_proto::api;
 use kontiki_proto::api::watches_server::Watches;
-use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use tonic::Request;
 
 use super::context::{CallContext, TonicResult};
 use super::convert;
-use super::encoder::{Format, ObjectEncoder};
+use super::encoder::{CachingEncoder, Format, ObjectEncoder};
 use super::state::GrpcApi;
 use super::streams::{self, ResponseStream};
 use crate::audit::context::in_operation;
@@ -90,8 +88,8 @@ impl GrpcApi {
             )?);
             let format = Format::of(request.encoding(), &self.storage);
             let encoder =
-                ObjectEncoder::new(&self.encodings, format, mask, Some(&resource_type), "")?;
-            encoders.push((resource_type, encoder));
+                ObjectEncoder::new(&self.storage, format, mask, Some(&resource_type), "")?;
+            encoders.push(encoder.with_cache(resource_type));
         }
         let after = convert::parse_revision(request.after_revision)?;
         if let Some(start) = after.map(WatchStart::After) {
@@ -121,7 +119,7 @@ struct Responder {
     /// waits until the client can receive it.
     batch: VecDeque<MergedItem>,
     /// One for each selection.
-    encoders: Vec<(Arc<ResourceType>, ObjectEncoder)>,
+    encoders: Vec<CachingEncoder>,
     /// Whether the client has the complete state of all selections.
     can_resume: bool,
 }
@@ -145,10 +143,7 @@ impl Responder {
     ) -> Result<api::WatchSelectionsResponse> {
         let next = self.batch.front().map(|(_, next)| next);
         self.can_resume |= matches!(item, WatchItem::Bookmark(..));
-        let (resource_type, encoder) = &self.encoders[*index];
-        let event = encoder
-            .encode_event(streams::to_watch_response(resource_type, item, next).await?)
-            .await?;
+        let event = streams::to_watch_response(&self.encoders[*index], item, next).await?;
         Ok(api::WatchSelectionsResponse {
             r#type: event.r#type,
             object: event.object,

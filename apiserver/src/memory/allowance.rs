@@ -18,9 +18,11 @@ const GROWTH_STEP_BYTES: usize = 32 << 10;
 /// The share of an API server's caches in the memory of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryAllowance {
-    /// Limit for recent watch events in the cache, and for objects that were recently encoded for
-    /// gRPC. Watches that start before the oldest cached event read from the store's history.
+    /// Limit for recent watch events in the cache. Watches that start before the oldest cached
+    /// event read from the store's history.
     pub event_bytes: usize,
+    /// Limit for the protobuf and masked forms of cached objects.
+    pub encoding_bytes: usize,
     /// Whether memory is exhausted. If so, creating or enlarging objects fails.
     pub exhausted: bool,
 }
@@ -28,9 +30,9 @@ pub struct MemoryAllowance {
 /// The approximate memory use of an API server's caches, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryUsage {
-    /// Cached objects of all resource types that have been listed or watched.
+    /// Cached objects of all resource types that have been listed or watched, in all encodings.
     pub object_bytes: usize,
-    /// Recent watch events in the cache, and objects that were recently encoded for gRPC.
+    /// Recent watch events in the cache.
     pub event_bytes: usize,
 }
 

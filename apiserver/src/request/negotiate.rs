@@ -124,7 +124,7 @@ fn parse_view(clause: &AcceptClause<'_>) -> Option<View> {
     }
 }
 
-/// Chooses the response format from an `Accept` header. Full objects are cached as JSON, so they
+/// Chooses the response format from an `Accept` header. Full objects are stored as JSON, so they
 /// are sent as protobuf only to clients that accept nothing else. Metadata has to be encoded either
 /// way, and follows the client's preference.
 pub(crate) fn response_format(header: &str) -> Result<ResponseFormat> {

@@ -10,13 +10,12 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use http::Response;
-use kontiki_base::object::Gvk;
 use kontiki_registry::printers::{IncludeObject, RowPrinter};
-use kontiki_registry::protobuf;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use serde_json::{Map, Value, json};
 
+use super::protobuf::ProtobufList;
 use super::render::{RenderOptions, to_partial_metadata, to_table, view_mismatch_error};
 use crate::error::Result;
 use crate::memory;
@@ -37,6 +36,8 @@ struct ListEncoder {
     resource_type: Arc<ResourceType>,
     format: ResponseFormat,
     render: RenderOptions,
+    /// `None` if the format is not protobuf.
+    protobuf: Option<ProtobufList>,
     meta: Value,
     items: Vec<Arc<CachedObject>>,
 }
@@ -55,29 +56,30 @@ pub(super) async fn list_response(
             "a list",
         ));
     }
+    let protobuf = ProtobufList::new(&resource_type, format, &render.encoding_budget);
+    if format.media == MediaType::Protobuf && protobuf.is_none() {
+        return Err(Status::not_acceptable(MEDIA_TYPES));
+    }
     let list = ListEncoder {
         resource_type,
         format,
         render,
+        protobuf,
         meta: list_meta(&page),
         items: page.items,
     };
     let chunks = split_into_chunks(&list.items);
-    let full_range = 0..list.items.len();
     if chunks.len() <= 1 {
-        list.reserve(&full_range).await?;
+        return list.short_response().await;
     }
-    if chunks.len() <= 1 && format != ResponseFormat::default() {
-        return value_response(200, format, &list.to_document(full_range));
+    // A protobuf envelope starts with its total length. To save memory, the chunks are assembled
+    // twice instead of being kept.
+    let mut items_bytes = 0;
+    for chunk in chunks.iter().filter(|_| list.protobuf.is_some()) {
+        items_bytes += list.encode_in_turn(chunk.clone()).await?.len();
+        memory::release();
     }
-    let (prefix, suffix) = list.encode_prefix_and_suffix(&chunks).await?;
-    if chunks.len() <= 1 {
-        return Ok(respond(
-            200,
-            format.media.content_type(),
-            [prefix, list.encode_chunk(full_range)?, suffix].concat(),
-        ));
-    }
+    let (prefix, suffix) = list.encode_prefix_and_suffix(items_bytes)?;
     let is_large = list
         .items
         .iter()
@@ -161,6 +163,19 @@ fn write_row(
 }
 
 impl ListEncoder {
+    /// Builds the response for a list that fits into one chunk.
+    async fn short_response(&self) -> Result<Response<Body>> {
+        let all = 0..self.items.len();
+        self.reserve(&all).await?;
+        if self.format != ResponseFormat::default() && self.protobuf.is_none() {
+            return value_response(200, self.format, &self.to_document(all));
+        }
+        let items = self.encode_chunk(all)?;
+        let (prefix, suffix) = self.encode_prefix_and_suffix(items.len())?;
+        let body = [prefix, items, suffix].concat();
+        Ok(respond(200, self.format.media.content_type(), body))
+    }
+
     /// Returns the name of the field that holds the objects.
     fn items_field(&self) -> &'static str {
         if let View::Table(_) = self.format.view {
@@ -222,9 +237,13 @@ impl ListEncoder {
         document
     }
 
-    /// Encodes the bytes before the first chunk and after the last one.
-    async fn encode_prefix_and_suffix(&self, chunks: &[Range<usize>]) -> Result<(Bytes, Bytes)> {
+    /// Encodes the bytes before the first chunk and after the last one. Only protobuf needs the
+    /// total size of the chunks.
+    fn encode_prefix_and_suffix(&self, items_bytes: usize) -> Result<(Bytes, Bytes)> {
         let mut empty = self.to_document(0..0);
+        if let Some(protobuf) = &self.protobuf {
+            return protobuf.encode_around(&empty, items_bytes);
+        }
         let field = self.items_field();
         empty.as_object_mut().map(|members| members.remove(field));
         let text = encode_value(self.format, &empty)?;
@@ -233,34 +252,23 @@ impl ListEncoder {
             .strip_suffix(b"}")
             .unwrap_or_default()
             .trim_ascii_end();
-        let (prefix, opening, suffix) = match self.format.media {
-            MediaType::Json if self.format.pretty => {
-                (open, format!(",\n  \"{field}\": ["), "\n  ]\n}")
-            }
-            MediaType::Json => (open, format!(",\"{field}\":["), "]}\n"),
-            MediaType::Yaml => (&text[..], format!("{field}:\n"), ""),
-            MediaType::Protobuf => {
-                // The envelope starts with the total length. To save memory, the chunks are encoded
-                // twice instead of being kept.
-                let meta = self.encode_protobuf(&empty)?;
-                let mut length = meta.len();
-                for chunk in chunks {
-                    length += self.encode_in_turn(chunk.clone()).await?.len();
-                    memory::release();
-                }
-                let (prefix, suffix) = protobuf::envelope_around(&self.gvk(), length);
-                return Ok(([prefix, meta].concat().into(), suffix.into()));
-            }
+        let (prefix, opening, suffix) = match (self.format.media, self.format.pretty) {
+            (MediaType::Yaml, _) => (&text[..], format!("{field}:\n"), ""),
+            (_, true) => (open, format!(",\n  \"{field}\": ["), "\n  ]\n}"),
+            (_, false) => (open, format!(",\"{field}\":["), "]}\n"),
         };
         Ok(([prefix, opening.as_bytes()].concat().into(), suffix.into()))
     }
 
     async fn reserve(&self, chunk: &Range<usize>) -> Result<()> {
         let is_rendered = self.format != ResponseFormat::default();
-        let objects = self.items[chunk.clone()].iter();
-        let bytes = objects
-            .map(|object| bytes_to_serve(&self.resource_type, object, is_rendered))
-            .sum();
+        let bytes_for = |object: &Arc<CachedObject>| {
+            self.protobuf
+                .as_ref()
+                .and_then(|list| list.messages.bytes_to_send(&object.encodings))
+                .unwrap_or_else(|| bytes_to_serve(&self.resource_type, object, is_rendered))
+        };
+        let bytes = self.items[chunk.clone()].iter().map(bytes_for).sum();
         memory::reserve_for_response(bytes).await
     }
 
@@ -272,6 +280,9 @@ impl ListEncoder {
     }
 
     fn encode_chunk(&self, chunk: Range<usize>) -> Result<Bytes> {
+        if let Some(protobuf) = &self.protobuf {
+            return protobuf.encode_items(&self.items[chunk]);
+        }
         let skip_bytes = usize::from(chunk.start == 0 && !chunk.is_empty());
         if self.format == ResponseFormat::default() {
             return Ok(self.encode_cached_json(chunk).slice(skip_bytes..));
@@ -280,36 +291,19 @@ impl ListEncoder {
             return Ok(self.encode_rows(chunk)?.slice(skip_bytes..));
         }
         let mut document = self.to_document(chunk);
-        match self.format.media {
-            MediaType::Yaml => encode_value(self.format, &document[self.items_field()]),
-            MediaType::Protobuf => {
-                // The prefix already has the list's metadata, so strip it here. It precedes the
-                // items in every message except the v1beta1 PartialObjectMetadataList.
-                let message = Bytes::from(self.encode_protobuf(&document)?);
-                let meta = self.encode_protobuf(&self.to_document(0..0))?;
-                Ok(if message.starts_with(&meta) {
-                    message.slice(meta.len()..)
-                } else {
-                    message.slice(..message.len() - meta.len())
-                })
-            }
-            MediaType::Json => {
-                let items_only = Map::from_iter([(
-                    self.items_field().to_owned(),
-                    document[self.items_field()].take(),
-                )]);
-                let text = encode_value(self.format, &Value::Object(items_only))?;
-                let (open, close) = text
-                    .iter()
-                    .position(|b| *b == b'[')
-                    .zip(text.iter().rposition(|b| *b == b']'))
-                    .unwrap_or((0, 1));
-                Ok(
-                    Bytes::from([b",", text[open + 1..close].trim_ascii_end()].concat())
-                        .slice(skip_bytes..),
-                )
-            }
+        let field = self.items_field();
+        if self.format.media == MediaType::Yaml {
+            return encode_value(self.format, &document[field]);
         }
+        let items_only = Map::from_iter([(field.to_owned(), document[field].take())]);
+        let text = encode_value(self.format, &Value::Object(items_only))?;
+        let (open, close) = text
+            .iter()
+            .position(|b| *b == b'[')
+            .zip(text.iter().rposition(|b| *b == b']'))
+            .unwrap_or((0, 1));
+        let items = [b",", text[open + 1..close].trim_ascii_end()].concat();
+        Ok(Bytes::from(items).slice(skip_bytes..))
     }
 
     /// Concatenates the objects' cached JSON, each preceded by a comma.
@@ -355,23 +349,5 @@ impl ListEncoder {
                 .map_err(|e| Status::internal(&format!("cannot encode a table row: {e}")))?;
         }
         Ok(out.into())
-    }
-
-    fn gvk(&self) -> Gvk {
-        match self.format.view {
-            View::PartialMetadataList(version) => Gvk::from_api_version(
-                &format!("meta.k8s.io/{version}"),
-                "PartialObjectMetadataList",
-            ),
-            _ => Gvk::from_api_version(
-                &self.resource_type.api_version(),
-                &self.resource_type.list_kind,
-            ),
-        }
-    }
-
-    fn encode_protobuf(&self, document: &Value) -> Result<Vec<u8>> {
-        protobuf::encode_message(&self.gvk(), document)
-            .map_err(|_| Status::not_acceptable(MEDIA_TYPES))
     }
 }

@@ -5,12 +5,14 @@
 //! - `read`, `write`, `subresources`, `scale`, `history`: the handlers.
 //! - `connect`: the handlers that connect the client to a node or a pod.
 //! - `render`, `list`, `watch`, `watch_websocket`: encode objects, lists and watch events.
+//! - `protobuf`: converts cached objects to the messages that they send.
 //! - `warnings`: the `Warning` headers.
 
 mod api;
 mod connect;
 pub(crate) mod history;
 mod list;
+mod protobuf;
 mod read;
 mod render;
 mod request;

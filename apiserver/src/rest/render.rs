@@ -1,6 +1,7 @@
-//! Renders an object in the view that the client asked for. Cached JSON is sent unchanged where
-//! possible. Objects are parsed only for a Table, a PartialObjectMetadata or another encoding.
+//! Renders an object in the view that the client asked for. Cached JSON and protobuf are sent
+//! unchanged. Objects are parsed only for the other formats.
 
+use super::protobuf::MessageEncoder;
 use crate::error::Result;
 use crate::memory;
 use crate::request::negotiate::MEDIA_TYPES;
@@ -11,6 +12,7 @@ use crate::response::basic::respond;
 use crate::response::basic::value_response;
 use crate::response::basic::with_newline;
 use crate::storage::cache::change::CachedObject;
+use crate::storage::cache::encodings::EncodingBudget;
 use crate::storage::resources::custom::CustomResourceInfo;
 use crate::storage::versions::bytes_to_serve;
 use crate::storage::versions::served_bytes;
@@ -19,6 +21,7 @@ use axum::body::Body;
 use http::Response;
 use kontiki_registry::printers;
 use kontiki_registry::printers::IncludeObject;
+use kontiki_registry::protobuf;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use serde_json::Value;
@@ -38,7 +41,7 @@ pub(crate) fn parse_include_object(text: &str) -> Result<IncludeObject> {
     }
 }
 
-/// The inputs for rendering objects as a Table.
+/// The inputs for rendering objects as a Table or as protobuf.
 #[derive(Clone, Debug)]
 pub(crate) struct RenderOptions {
     /// The part of the object that each row includes.
@@ -47,6 +50,7 @@ pub(crate) struct RenderOptions {
     pub(crate) custom: Option<Arc<CustomResourceInfo>>,
     /// The current time in seconds since the epoch.
     pub(crate) now: i64,
+    pub(crate) encoding_budget: Arc<EncodingBudget>,
 }
 
 /// Builds the response for one object in the negotiated format.
@@ -78,15 +82,25 @@ pub(crate) fn object_response(
     }
 }
 
-/// Builds the response for a cached object. Plain JSON is sent without parsing it.
+/// Builds the response for a cached object.
 pub(crate) async fn cached_response(
-    resource_type: &ResourceType,
+    resource_type: &Arc<ResourceType>,
     format: ResponseFormat,
     render: &RenderOptions,
     object: &CachedObject,
 ) -> Result<Response<Body>> {
     let is_rendered = format != ResponseFormat::default();
-    memory::reserve_for_response(bytes_to_serve(resource_type, object, is_rendered)).await?;
+    let messages = MessageEncoder::new(resource_type, format, &render.encoding_budget)
+        .filter(|_| !matches!(format.view, View::PartialMetadataList(_)));
+    let bytes = messages
+        .as_ref()
+        .and_then(|messages| messages.bytes_to_send(&object.encodings))
+        .unwrap_or_else(|| bytes_to_serve(resource_type, object, is_rendered));
+    memory::reserve_for_response(bytes).await?;
+    if let Some(messages) = messages {
+        let body = protobuf::encode_envelope(&messages.kind, &messages.encode_object(object)?);
+        return Ok(respond(200, protobuf::MEDIA_TYPE, body));
+    }
     if !is_rendered {
         return Ok(respond(
             200,

@@ -129,6 +129,7 @@ impl RestRequest {
             include,
             custom: self.api.storage.custom_resource(resource_type),
             now: self.api.env.now_seconds(),
+            encoding_budget: self.api.storage.watch_cache.encoding_budget.clone(),
         })
     }
 

@@ -1,7 +1,7 @@
 //! Encodes a watch as a stream of events: JSON lines, or length-prefixed protobuf messages.
 
 use axum::body::Body;
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures::stream;
 use http::Response;
 use kontiki_base::object::Gvk;
@@ -11,36 +11,22 @@ use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use serde_json::{Value, json};
 
+use super::protobuf::MessageEncoder;
 use super::render::{RenderOptions, to_partial_metadata, to_table};
 use crate::error::Result;
 use crate::memory;
 use crate::request::negotiate::{MEDIA_TYPES, MediaType, ResponseFormat, View};
 use crate::response::basic::respond;
 use crate::storage::cache::change::{CachedObject, EventType, encode_watch_event};
-use crate::storage::versions::{is_object_served_as_stored, served_bytes, to_served_version};
-use crate::verbs::watch::{Watch, WatchItem, parse_event_object};
+use crate::storage::versions::{
+    is_object_served_as_stored, parse_event_object, served_bytes, to_served_version,
+};
+use crate::verbs::watch::{Watch, WatchItem};
 
 const PROTOBUF_STREAM_CONTENT_TYPE: &str = "application/vnd.kubernetes.protobuf;stream=watch";
 
 /// A frame takes no further events once they need this much memory.
 const FRAME_WORK_BYTES: usize = 1 << 20;
-
-/// `WatchEvent` of `k8s.io/apimachinery/pkg/apis/meta/v1`.
-#[derive(Clone, PartialEq, prost::Message)]
-struct WatchEvent {
-    #[prost(string, tag = "1")]
-    kind: String,
-    #[prost(message, optional, tag = "2")]
-    object: Option<RawExtension>,
-}
-
-/// `RawExtension` of `k8s.io/apimachinery/pkg/runtime`: an embedded object in its protobuf
-/// envelope.
-#[derive(Clone, PartialEq, prost::Message)]
-struct RawExtension {
-    #[prost(bytes = "vec", tag = "1")]
-    raw: Vec<u8>,
-}
 
 /// Encodes an event as a length-prefixed protobuf message.
 fn protobuf_frame(
@@ -48,24 +34,16 @@ fn protobuf_frame(
     object: &Value,
 ) -> std::result::Result<Bytes, protobuf::EncodeError> {
     let text = |key: &str| object[key].as_str().unwrap_or_default();
-    let raw = protobuf::encode(
-        &Gvk::from_api_version(text("apiVersion"), text("kind")),
-        object,
-    )?;
-    let event = WatchEvent {
-        kind: event_type.into(),
-        object: Some(RawExtension { raw }),
-    };
-    let length = prost::Message::encoded_len(&event);
-    let mut out = BytesMut::with_capacity(length + 4);
-    out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    out.put_slice(&prost::Message::encode_to_vec(&event));
-    Ok(out.freeze())
+    let kind = Gvk::from_api_version(text("apiVersion"), text("kind"));
+    let message = protobuf::encode_message(&kind, object)?;
+    Ok(protobuf::watch_frame(event_type, &kind, &message).into())
 }
 
 struct WatchEncoder {
     format: ResponseFormat,
     render: RenderOptions,
+    /// `None` if the format is not protobuf.
+    messages: Option<MessageEncoder>,
     /// Only the first Table of a watch includes the column definitions.
     columns_sent: bool,
 }
@@ -82,7 +60,10 @@ impl WatchEncoder {
         let mut bytes = 0;
         let mut count = 0;
         while let Some(item) = pending.get(count).filter(|_| bytes < FRAME_WORK_BYTES) {
-            bytes += item.bytes_to_serve(resource_type, is_rendered);
+            let messages = self.messages.as_ref();
+            bytes += messages
+                .and_then(|messages| messages.bytes_to_send(item.encodings()?))
+                .unwrap_or_else(|| item.bytes_to_serve(resource_type, is_rendered));
             count += 1;
         }
         memory::reserve_for_response(bytes).await?;
@@ -102,6 +83,9 @@ impl WatchEncoder {
     }
 
     fn encode_item(&mut self, resource_type: &ResourceType, item: &WatchItem) -> Bytes {
+        if let Some(frame) = self.encode_cached_protobuf(item) {
+            return frame;
+        }
         match item {
             WatchItem::Initial(object) if self.can_send_cached(resource_type, Some(object)) => {
                 object.event_line(EventType::Added)
@@ -124,6 +108,24 @@ impl WatchEncoder {
                 self.encode_event("BOOKMARK", &object)
             }
         }
+    }
+
+    /// Returns `None` if the format is not protobuf, or the event has no object.
+    fn encode_cached_protobuf(&self, item: &WatchItem) -> Option<Bytes> {
+        let messages = self.messages.as_ref()?;
+        let (event_type, message) = match item {
+            WatchItem::Initial(object) => (EventType::Added, messages.encode_object(object)),
+            WatchItem::Change(event_type, change) => {
+                (*event_type, messages.encode_change(*event_type, change))
+            }
+            WatchItem::Bookmark(..) => return None,
+        };
+        Some(match message {
+            Ok(message) => {
+                protobuf::watch_frame(event_type.as_str(), &messages.kind, &message).into()
+            }
+            Err(status) => self.encode_event("ERROR", &status.to_json()),
+        })
     }
 
     /// Returns whether the object's cached JSON can be sent unchanged.
@@ -257,6 +259,7 @@ pub(crate) fn watch_response(
     };
     let encoder = WatchEncoder {
         format,
+        messages: MessageEncoder::new(&resource_type, format, &render.encoding_budget),
         render,
         columns_sent: false,
     };
@@ -318,6 +321,23 @@ pub(crate) fn watch_response(
 mod tests {
     use super::*;
 
+    /// `WatchEvent` of `k8s.io/apimachinery/pkg/apis/meta/v1`.
+    #[derive(Clone, PartialEq, prost::Message)]
+    struct WatchEvent {
+        #[prost(string, tag = "1")]
+        kind: String,
+        #[prost(message, optional, tag = "2")]
+        object: Option<RawExtension>,
+    }
+
+    /// `RawExtension` of `k8s.io/apimachinery/pkg/runtime`: an embedded object in its protobuf
+    /// envelope.
+    #[derive(Clone, PartialEq, prost::Message)]
+    struct RawExtension {
+        #[prost(bytes = "vec", tag = "1")]
+        raw: Vec<u8>,
+    }
+
     #[test]
     fn unreadable_object_becomes_an_error_event() {
         let resource_type = kontiki_registry::resource_table::Registry::builtin()
@@ -327,9 +347,11 @@ mod tests {
             include: crate::rest::render::parse_include_object("").unwrap(),
             custom: None,
             now: 0,
+            encoding_budget: Default::default(),
         };
         let mut encoder = WatchEncoder {
             format: ResponseFormat::default(),
+            messages: None,
             render,
             columns_sent: false,
         };

@@ -183,15 +183,12 @@ impl ApiHandle {
             .send_modify(|state| state.no_quorum_reason = reason);
     }
 
-    /// Sets the server's share of the process's memory.
+    /// Sets the server's share of the process's memory, and frees what exceeds it. Call this
+    /// periodically.
     pub fn set_memory_allowance(&self, allowance: MemoryAllowance) {
-        // The encoded objects get up to a quarter, and the events whatever those leave.
-        let encodings = &self.parts.encodings;
-        encodings.set_limit(allowance.event_bytes / 4);
-        self.parts
-            .storage
-            .watch_cache
-            .set_event_limit(allowance.event_bytes.saturating_sub(encodings.bytes()));
+        let watch_cache = &self.parts.storage.watch_cache;
+        watch_cache.set_event_limit(allowance.event_bytes);
+        watch_cache.set_encoding_limit(allowance.encoding_bytes);
         self.parts.verbs.exhaustion.set(allowance.exhausted);
     }
 
@@ -209,7 +206,7 @@ impl ApiHandle {
         let (object_bytes, event_bytes) = self.parts.storage.watch_cache.memory_usage();
         MemoryUsage {
             object_bytes,
-            event_bytes: event_bytes + self.parts.encodings.bytes(),
+            event_bytes,
         }
     }
 

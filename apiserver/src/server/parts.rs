@@ -32,7 +32,6 @@ use crate::filters::chain::HandlerChain;
 use crate::filters::flow_control::work_estimator::FlowControlFilter;
 use crate::filters::max_in_flight::InFlightLimiter;
 use crate::grpc::GrpcApi;
-use crate::grpc::encoding_cache::EncodingCache;
 use crate::grpc::rest_bridge::RestBridge;
 use crate::grpc::router::GrpcRouter;
 use crate::history::History;
@@ -68,7 +67,6 @@ pub(super) struct Parts {
     pub(super) history_settings: Option<HistorySettings>,
     history: Arc<History>,
     pub(super) health: Arc<Health>,
-    pub(super) encodings: Arc<EncodingCache>,
     metrics: Arc<Metrics>,
     authenticator: Arc<Authenticator>,
     extra_metrics: Option<ExtraMetrics>,
@@ -181,7 +179,6 @@ impl Parts {
             history_settings: config.history,
             verbs,
             health,
-            encodings: Arc::default(),
             metrics,
             authenticator,
             extra_metrics: config.extra_metrics,
@@ -287,7 +284,6 @@ impl Parts {
                 handler: rest.clone(),
                 rest: rest.rest.clone(),
             },
-            encodings: self.encodings.clone(),
         };
         GrpcRouter::new(api, health_service, extra)
     }

@@ -3,10 +3,12 @@
 
 use bytes::Bytes;
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_registry::status::Status;
 use serde_json::Value;
 
-use super::cache::change::CachedObject;
+use super::cache::change::{CachedObject, Change, EventType};
 use super::codec;
+use crate::error::Result;
 use crate::memory::objects::{BYTE_COPIES, READ_COPIES};
 
 /// Returns whether all objects of the resource type are served exactly as they are stored.
@@ -85,6 +87,32 @@ pub(crate) fn served_bytes(resource_type: &ResourceType, object: &CachedObject) 
         return object.bytes.clone();
     }
     codec::to_bytes(&to_served_version(resource_type, object.value()))
+}
+
+/// Returns the JSON of an event's object in the version of `resource_type`.
+pub(crate) fn served_event_bytes(
+    resource_type: &ResourceType,
+    event_type: EventType,
+    change: &Change,
+) -> Result<Bytes> {
+    let stored = change.object_bytes(event_type);
+    let object = change.event_object(event_type);
+    if object.is_some_and(|object| is_object_served_as_stored(resource_type, object)) {
+        return Ok(stored);
+    }
+    let value = parse_event_object(resource_type, &stored)?;
+    Ok(codec::to_bytes(&to_served_version(resource_type, value)))
+}
+
+/// Parses the object of an event, to convert it to another version or format.
+pub(crate) fn parse_event_object(resource_type: &ResourceType, json: &[u8]) -> Result<Value> {
+    serde_json::from_slice(json).map_err(|error| {
+        let resource = resource_type.group_resource();
+        tracing::error!(resource, %error, "cannot read the object of a watch event");
+        Status::internal(&format!(
+            "cannot read the object of a watch event for {resource}: {error}"
+        ))
+    })
 }
 
 /// Returns how much memory it takes to send an object. `is_rendered` says that the response has it

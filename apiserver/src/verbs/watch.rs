@@ -10,7 +10,6 @@ use kontiki_base::kv::KvError;
 use kontiki_base::{Code, Revision, mutant};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use serde_json::Value;
 use tokio::sync::watch;
 
 use super::state::Verbs;
@@ -19,6 +18,7 @@ use crate::faults::watch::WatchFaults;
 use crate::memory::{self, Charge};
 use crate::request::options::{WatchRequest, WatchStart};
 use crate::storage::cache::change::{CachedObject, Change, EventType};
+use crate::storage::cache::encodings::Encodings;
 use crate::storage::cache::quorum;
 use crate::storage::cache::resource::{Cursor, Phase, ResourceCache, Step, watch_batch_len};
 use crate::storage::history::{self, HistoryReader};
@@ -55,6 +55,15 @@ impl WatchItem {
     /// Returns whether the event is part of the list with which a watch can start.
     pub(super) fn is_initial(&self) -> bool {
         matches!(self, Self::Initial(_) | Self::Bookmark(_, true))
+    }
+
+    /// Returns the other encodings of the event's object.
+    pub(crate) fn encodings(&self) -> Option<&Encodings> {
+        match self {
+            Self::Initial(object) => Some(&object.encodings),
+            Self::Change(event_type, change) => Some(change.encodings(*event_type)),
+            Self::Bookmark(..) => None,
+        }
     }
 
     /// Returns how much memory it takes to send the event. See [`bytes_to_serve`].
@@ -122,17 +131,6 @@ impl Drop for Watch {
     fn drop(&mut self) {
         self.verbs.watchers.dec();
     }
-}
-
-/// Parses the object of an event, to convert it to another version or format.
-pub(crate) fn parse_event_object(resource_type: &ResourceType, json: &[u8]) -> Result<Value> {
-    serde_json::from_slice(json).map_err(|error| {
-        let resource = resource_type.group_resource();
-        tracing::error!(resource, %error, "cannot read the object of a watch event");
-        Status::internal(&format!(
-            "cannot read the object of a watch event for {resource}: {error}"
-        ))
-    })
 }
 
 /// Converts an error from reading the store's history. A compacted revision becomes "too old

@@ -27,7 +27,7 @@ async fn encoded_objects_count_toward_the_memory_budget() {
         .await;
     let name = json!({"namespace": "default", "name": "a"});
     let get = async || client.call("core.v1.ConfigMaps/Get", name.clone()).await;
-    let used = || server.handle.memory_usage().event_bytes;
+    let used = || server.handle.memory_usage().object_bytes;
     // This list waits until the watch cache has the event of the create.
     server.get("/api/v1/namespaces/default/configmaps").await;
     let before = used();
@@ -36,6 +36,7 @@ async fn encoded_objects_count_toward_the_memory_budget() {
 
     server.handle.set_memory_allowance(MemoryAllowance {
         event_bytes: 0,
+        encoding_bytes: 0,
         exhausted: false,
     });
     let after_eviction = used();

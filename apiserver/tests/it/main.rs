@@ -17,6 +17,7 @@ mod autoregister;
 mod body_limits;
 mod bootstrap;
 mod bootstrap_tokens;
+mod cached_encodings;
 mod certificate_users;
 mod claim_status_permissions;
 mod common;

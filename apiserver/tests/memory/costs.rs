@@ -113,6 +113,7 @@ impl Fixture {
         // Without caches of events, nothing is shared between requests.
         server.handle.set_memory_allowance(MemoryAllowance {
             event_bytes: 0,
+            encoding_bytes: 0,
             exhausted: false,
         });
         let [admin, tenant] =

@@ -207,6 +207,7 @@ async fn exhausted_server_lets_no_tenant_enlarge_an_object() {
     let (server, _, bob) = start(LARGE_WINDOW).await;
     server.handle.set_memory_allowance(MemoryAllowance {
         event_bytes: 0,
+        encoding_bytes: 0,
         exhausted: true,
     });
     for (length, code) in [(1, Value::Null), (100_000, json!(507))] {

@@ -128,8 +128,10 @@ limits! {
     MAX_FIELD_MASK_BYTES: usize = 4_096 => "a longer field mask is rejected with BadRequest";
     MAX_IDEMPOTENCY_KEY_BYTES: usize = 128 => "a write with a longer idempotency key is rejected \
         with BadRequest";
-    MAX_ENCODING_CACHE_BYTES: usize = 16 << 20 => "the least recently used objects are encoded \
-        again for the next gRPC client that reads them";
+    MAX_ENCODING_CACHE_BYTES: usize = 1 << 30 => "gets and lists encode their objects each time, \
+        and a watch event evicts all encodings; the limit is lower on a server with less than 16 \
+        GiB of memory";
+    MAX_ENCODINGS_PER_OBJECT: usize = 4 => "the object's oldest encoding or field mask is evicted";
     MAX_AGGREGATED_RESPONSE_BYTES: usize = 64 << 20 => "a gRPC call fails if an aggregated API \
         answers it with more; the client must list in pages";
     MAX_LIST_PAGE_SIZE: usize = 10_000 => "a longer page is truncated and a continue token is \

@@ -27,7 +27,8 @@ use crate::schema::messages::{
 };
 use crate::time;
 
-pub(super) fn encode_envelope(gvk: &Gvk, message: &[u8]) -> Vec<u8> {
+/// Wraps a message in its envelope.
+pub fn encode_envelope(gvk: &Gvk, message: &[u8]) -> Vec<u8> {
     let (head, tail) = envelope_around(gvk, message.len());
     [&head, message, &tail].concat()
 }
@@ -46,10 +47,45 @@ pub fn envelope_around(gvk: &Gvk, length: usize) -> (Vec<u8>, Vec<u8>) {
     (head, tail)
 }
 
+/// Returns an event as a frame of a watch stream: its length, and a `WatchEvent` whose
+/// `RawExtension` holds `message` in its envelope.
+pub fn watch_frame(event_type: &str, gvk: &Gvk, message: &[u8]) -> Vec<u8> {
+    const LENGTH_BYTES: usize = size_of::<u32>();
+    const MAX_HEADER_BYTES: usize = 32;
+    let (head, tail) = envelope_around(gvk, message.len());
+    let parts = [&head, message, &tail];
+    let mut out = Vec::with_capacity(MAX_HEADER_BYTES + head.len() + message.len() + tail.len());
+    out.resize(LENGTH_BYTES, 0);
+    put_bytes(&mut out, 1, event_type.as_bytes());
+    put_message(&mut out, 2, |extension| {
+        put_length(extension, 1, parts.iter().map(|part| part.len()).sum());
+        for part in parts {
+            extension.extend_from_slice(part);
+        }
+    });
+    let length = u32::try_from(out.len() - LENGTH_BYTES).unwrap_or(u32::MAX);
+    out[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
+    out
+}
+
+/// Encodes JSON text as Go would, if the keys of its maps are sorted, as in every stored object.
+pub fn encode_text(id: MessageId, json: &[u8]) -> Result<Vec<u8>, EncodeError> {
+    let mut parser = serde_json::Deserializer::from_slice(json);
+    encode_as_go(id, &mut parser, Vec::with_capacity(json.len()))
+}
+
 /// Encodes a value as Go would. Go sorts the keys of maps, and so does [`Value`].
 pub(super) fn encode_message(id: MessageId, value: &Value) -> Result<Vec<u8>, EncodeError> {
-    let mut encoder = Encoder::new(Presence::Go, Vec::new());
-    match encoder.put_fields(id, value) {
+    encode_as_go(id, value, Vec::new())
+}
+
+fn encode_as_go<'de>(
+    id: MessageId,
+    json: impl Deserializer<'de>,
+    out: Vec<u8>,
+) -> Result<Vec<u8>, EncodeError> {
+    let mut encoder = Encoder::new(Presence::Go, out);
+    match encoder.put_fields(id, json) {
         Ok(()) => Ok(encoder.out),
         Err(_) if encoder.depth > MAX_DEPTH => Err(EncodeError::TooDeep),
         Err(cause) => Err(EncodeError::WrongType {
@@ -135,7 +171,7 @@ impl Encoder {
         write: impl FnOnce(&mut Self) -> Result<(), E>,
     ) -> Result<(), E> {
         self.depth += 1;
-        // The parser limits the depth of text.
+        // A typed message is encoded from text, whose depth the parser limits.
         if self.presence == Presence::Go && self.depth > MAX_DEPTH {
             return Err(E::custom(EncodeError::TooDeep));
         }

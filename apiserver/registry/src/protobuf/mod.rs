@@ -10,12 +10,12 @@ mod encode;
 mod wire;
 
 pub use decode::Presence;
-pub use encode::{encode_typed, envelope_around};
+pub use encode::{encode_envelope, encode_text, encode_typed, envelope_around, watch_frame};
 use kontiki_base::object::Gvk;
 use kontiki_base::{Code, limits};
 use serde_json::Value;
-pub use wire::put_message;
-pub(crate) use wire::{put_bytes, put_int};
+pub(crate) use wire::put_int;
+pub use wire::{put_bytes, put_message};
 
 use crate::schema::messages::{MessageId, MessageTable};
 
@@ -148,7 +148,7 @@ pub fn decode_typed(id: MessageId, bytes: &[u8], presence: Presence) -> Result<V
 /// Encodes an object with its envelope. Unknown fields are dropped, as in Go.
 pub fn encode(gvk: &Gvk, obj: &Value) -> Result<Vec<u8>, EncodeError> {
     let message = encode_message(gvk, obj)?;
-    Ok(encode::encode_envelope(gvk, &message))
+    Ok(encode_envelope(gvk, &message))
 }
 
 /// Encodes an object without an envelope.

@@ -67,6 +67,9 @@ fn golden_json_encodes_to_upstream_bytes() {
             object["kind"].as_str().unwrap(),
         );
         let got = encode(&gvk, object).unwrap_or_else(|e| panic!("{e}: {object}"));
+        let id = MessageTable::get().find_kind(&gvk).unwrap();
+        let from_text = encode_text(id, object.to_string().as_bytes()).unwrap();
+        assert!(encode_envelope(&gvk, &from_text) == got, "{object}");
         if gvk.kind == "ControllerRevision" {
             // Its `data` is raw JSON that keeps the client's whitespace, so the bytes can differ.
             assert_eq!(decode(&got).unwrap(), decode(&want).unwrap());
@@ -175,7 +178,7 @@ fn errors_name_the_field() {
         Err(EncodeError::UnknownKind(unknown.clone()))
     );
     assert_eq!(
-        decode(&encode::encode_envelope(&unknown, b"")),
+        decode(&encode_envelope(&unknown, b"")),
         Err(DecodeError::UnknownKind(unknown))
     );
 }

@@ -10,6 +10,7 @@ use kontiki_base::kv::KeyValue;
 use kontiki_proto::memory::SMALL_BYTES;
 use serde_json::Value;
 
+use super::encodings::Encodings;
 use super::index::IndexValue;
 use super::selectable::SelectableAttrs;
 use crate::error::Result;
@@ -44,6 +45,7 @@ pub(crate) struct CachedObject {
     summary: OnceLock<Box<Value>>,
     /// Zero until it is first needed.
     decoded_bytes: AtomicUsize,
+    pub(crate) encodings: Encodings,
 }
 
 impl CachedObject {
@@ -100,6 +102,7 @@ impl CachedObject {
             schema_check: AtomicU64::new(0),
             summary: OnceLock::new(),
             decoded_bytes: AtomicUsize::new(0),
+            encodings: Encodings::default(),
         })
     }
 
@@ -204,7 +207,7 @@ impl CachedObject {
         }
     }
 
-    /// Returns the approximate memory use.
+    /// Returns the approximate memory use, without the encodings, which have their own budget.
     pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + ENTRY_OVERHEAD_BYTES
@@ -255,6 +258,7 @@ pub(crate) struct Change {
     pub(crate) new: Option<Arc<CachedObject>>,
     /// The `DELETED` event line. Encoded for the first watcher, and shared by all others.
     deleted_line: OnceLock<Bytes>,
+    deleted_encodings: Encodings,
 }
 
 impl Change {
@@ -268,6 +272,7 @@ impl Change {
             old,
             new,
             deleted_line: OnceLock::new(),
+            deleted_encodings: Encodings::default(),
         }
     }
 
@@ -326,6 +331,14 @@ impl Change {
             EventType::Deleted.event_prefix().len().min(line.len())
                 ..line.len().saturating_sub(EVENT_SUFFIX.len()),
         )
+    }
+
+    /// Returns the other encodings of [`Self::object_bytes`].
+    pub(crate) fn encodings(&self, event_type: EventType) -> &Encodings {
+        match (event_type, &self.new) {
+            (EventType::Added | EventType::Modified, Some(new)) => &new.encodings,
+            _ => &self.deleted_encodings,
+        }
     }
 
     /// Returns the event as a line of a JSON watch stream.

@@ -8,6 +8,7 @@
 //! same process.)
 //!
 //! - `change`, `selectable`: a cached object, and a change to one.
+//! - `encodings`: an object's protobuf and masked forms, and the memory for them.
 //! - `outline`: parses only the fields of an object that the cache needs.
 //! - `resource`: the objects of one resource type, and a window of its recent changes.
 //! - `index`: finds objects by node, cluster IP or node port.
@@ -15,6 +16,7 @@
 //! - `quorum`: detects that the store has been without a leader for too long.
 
 pub(crate) mod change;
+pub(crate) mod encodings;
 pub(crate) mod index;
 mod outline;
 pub(crate) mod quorum;
@@ -30,6 +32,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use change::EventType;
+use encodings::EncodingBudget;
 use kontiki_base::env::Env;
 use kontiki_base::invariant::Invariant;
 use kontiki_base::kv::{Event, KeyValue, Kv, KvError, RangeReq, WatchMsg, WatchReq};
@@ -54,6 +57,7 @@ pub(crate) struct WatchCache {
     /// Keyed by storage prefix, including the trailing slash.
     caches: RwLock<BTreeMap<Bytes, Arc<ResourceCache>>>,
     retention: Mutex<Retention>,
+    pub(crate) encoding_budget: Arc<EncodingBudget>,
     /// All changes up to this revision have been applied to every cache. Zero until the watch
     /// stream has started.
     applied_revision: watch::Sender<Revision>,
@@ -79,6 +83,7 @@ impl WatchCache {
             env,
             caches: RwLock::default(),
             retention: Mutex::default(),
+            encoding_budget: Arc::default(),
             applied_revision: watch::Sender::new(Revision::ZERO),
             quorum_lost: watch::Sender::new(false),
             should_fail_over: watch::Sender::new(false),
@@ -226,6 +231,14 @@ impl WatchCache {
         let mut retention = self.lock_retention();
         retention.max_bytes = bytes.min(limits::MAX_CACHE_EVENT_BYTES);
         retention.trim(self.env.now_mono());
+    }
+
+    /// Sets the size limit for the encodings of all objects, and frees them if it has been reached.
+    pub(crate) fn set_encoding_limit(&self, bytes: usize) {
+        if self.encoding_budget.set_limit(bytes) {
+            let caches = Vec::from_iter(self.caches.read().values().cloned());
+            caches.iter().for_each(|cache| cache.clear_encodings());
+        }
     }
 
     fn lock_retention(&self) -> parking_lot::MutexGuard<'_, Retention> {
@@ -453,8 +466,9 @@ impl WatchCache {
     /// Returns the approximate memory use in bytes of all objects, and of all recent changes.
     pub(crate) fn memory_usage(&self) -> (usize, usize) {
         let caches = self.caches.read();
+        let json_bytes: usize = caches.values().map(|c| c.count_and_bytes().1).sum();
         (
-            caches.values().map(|c| c.count_and_bytes().1).sum(),
+            json_bytes + self.encoding_budget.used_bytes(),
             self.lock_retention().used_bytes(),
         )
     }

@@ -254,6 +254,18 @@ impl ResourceCache {
         }
     }
 
+    /// Frees the encodings of all objects and changes.
+    pub(super) fn clear_encodings(&self) {
+        let state = self.read();
+        let old_states = state.window.iter().flat_map(|change| &change.old);
+        for object in state.objects.values().chain(old_states) {
+            object.encodings.clear();
+        }
+        for change in &state.window {
+            change.encodings(EventType::Deleted).clear();
+        }
+    }
+
     pub(crate) fn get(&self, key: &[u8]) -> Option<Arc<CachedObject>> {
         self.read().objects.get(key).cloned()
     }

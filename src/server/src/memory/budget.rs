@@ -7,6 +7,9 @@ use kontiki_store::config::buffers::BufferSizes;
 /// Watch events are kept up to this size under any pressure. A watcher that keeps up needs no more.
 const MIN_EVENT_BYTES: usize = 4 << 20;
 
+/// Lets watchers share the encodings of recent events under any pressure.
+const MIN_ENCODING_BYTES: usize = 2 << 20;
+
 /// One request at a time gets this much under any pressure, so that objects can still be deleted.
 const MIN_FREE_BYTES: usize = 24 << 20;
 
@@ -52,6 +55,7 @@ impl Budget {
         };
         MemoryAllowance {
             event_bytes: to_usize(share).max(MIN_EVENT_BYTES),
+            encoding_bytes: to_usize(2 * share).max(MIN_ENCODING_BYTES),
             exhausted: pressure == Pressure::Critical,
         }
     }
@@ -88,6 +92,7 @@ mod tests {
         let [normal, high, critical] = [799, 800, 950]
             .map(|used| budget.api_allowance(budget.pressure(used << 20, 500 << 20)));
         assert!(high.event_bytes < normal.event_bytes);
+        assert!(high.encoding_bytes < normal.encoding_bytes);
         assert!(budget.client_limits(800 << 20).work < budget.client_limits(500 << 20).work);
         assert_eq!(
             [normal.exhausted, high.exhausted, critical.exhausted],
