@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kontiki_tests::machine::Machine;
 use kontiki_tests::run::have;
-use kontiki_wait::blocking::{eventually, let_time_pass};
+use kontiki_wait::blocking::{eventually, let_time_pass, until_ok};
 
 use super::site::{ADMIN, Request, Site, errors, longest_gap};
 use crate::machines::{SERVER_PKI, assert_fails_with, join_commands};
@@ -343,18 +343,29 @@ fn floating_address_leaves_a_server_that_reaches_only_the_witness() {
     site.install("c1", "server", "--floating-address 192.168.1.100");
     site.install("c2", "server", "");
     site.install("far", "server", "--witness");
-    site.wait("c1", "ip address | grep 192.168.1.100");
-    let c2_id = "$(etcdctl member list | awk -F', ' '$3 == \"c2\" {print $1}')";
+    let holds = "ip address | grep 192.168.1.100";
+    // Either server can be the first holder.
+    let (holder, other, other_ip) = until_ok("a server holds the address", || {
+        site.try_run("c1", holds)
+            .map(|_| ("c1", "c2", "192.168.1.12"))
+            .or_else(|_| {
+                site.try_run("c2", holds)
+                    .map(|_| ("c2", "c1", "192.168.1.10"))
+            })
+    });
+    let other_id = format!("$(etcdctl member list | awk -F', ' '$3 == \"{other}\" {{print $1}}')");
     site.run("c1", ". /etc/kontiki/etcdctl.sh");
-    site.run("c1", &format!("etcdctl move-leader {c2_id}"));
-    assert_eq!(site.leader(), "c2");
+    site.run("c1", &format!("etcdctl move-leader {other_id}"));
+    assert_eq!(site.leader(), other);
     site.run(
-        "c1",
-        "ip address | grep 192.168.1.100 && nft 'add table ip cut; \
-         add chain ip cut in { type filter hook input priority 0; }; \
-         add rule ip cut in ip saddr 192.168.1.12 drop'",
+        holder,
+        &format!(
+            "{holds} && nft 'add table ip cut; \
+             add chain ip cut in {{ type filter hook input priority 0; }}; \
+             add rule ip cut in ip saddr {other_ip} drop'"
+        ),
     );
-    site.wait("c2", "ip address | grep 192.168.1.100");
+    site.wait(other, holds);
     let through_it = "--server https://192.168.1.100:6443 --request-timeout 3s";
     site.wait(ADMIN, &format!("kubectl {through_it} create namespace a"));
 }
