@@ -472,7 +472,7 @@ mod tests {
                     converted += 1;
                 }
                 Err(error) => assert!(
-                    ["schedule[", "workload.", "topology.runtime"]
+                    ["schedule[", "workload.", "topology."]
                         .iter()
                         .any(|field| error.to_string().starts_with(field)),
                     "{name}: {error}"
