@@ -472,9 +472,14 @@ mod tests {
                     converted += 1;
                 }
                 Err(error) => assert!(
-                    ["schedule[", "workload.", "topology."]
-                        .iter()
-                        .any(|field| error.to_string().starts_with(field)),
+                    [
+                        "schedule[",
+                        "workload.",
+                        "topology.runtime",
+                        "topology.behind-nat"
+                    ]
+                    .iter()
+                    .any(|field| error.to_string().starts_with(field)),
                     "{name}: {error}"
                 ),
             }
