@@ -68,7 +68,7 @@ fn main() -> ExitCode {
     raise_open_file_limit(&cli.command);
     if matches!(
         cli.command,
-        Command::Server(_) | Command::Agent(_) | Command::KubeApiserver(_)
+        Command::Server(_) | Command::Agent(_) | Command::KubeApiserver(_) | Command::Store(_)
     ) {
         kontiki_server::memory::disable_huge_pages();
     }

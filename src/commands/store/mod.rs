@@ -26,10 +26,6 @@ pub(crate) async fn run(args: &StoreArgs) -> Result<()> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let mut applied = apply(&args.flag_values()?, env)?;
     applied.config.client_memory = kontiki_server::memory::standalone_client_memory();
-    // The store of a test is small, and starts faster with small pages.
-    if applied.config.unsafe_no_fsync {
-        kontiki_server::memory::disable_huge_pages();
-    }
     for warning in applied.warnings {
         tracing::warn!("{warning}");
     }
@@ -59,6 +55,7 @@ pub(crate) async fn run(args: &StoreArgs) -> Result<()> {
     tokio::select! {
         () = terminated => {}
         () = reload_on_hangup(&store) => {}
+        never = kontiki_server::memory::keep_returning_free_pages() => match never {},
         reason = wait_for_failure(&store) => bail!("the store stopped: {reason}"),
     }
     store.shutdown().await;

@@ -44,7 +44,7 @@ impl BufferSizes {
             .max(4 * batch);
         Self {
             block_cache: defaults.block_cache.min(engine_bytes / 2),
-            write_buffers: (defaults.write_buffers / 2).min(engine_bytes / 2),
+            write_buffers: defaults.write_buffers.min(engine_bytes / 2),
             wal_tail: batch,
             watch_ring: batch,
         }

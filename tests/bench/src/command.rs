@@ -69,8 +69,8 @@ enum BenchCommand {
     /// WAL). Starts each store with a memory limit that includes the page cache, and prints the
     /// time to the first read and the rate of random reads and writes. Requires root for the memory
     /// limit, and 29 GB of free disk space with the defaults. Start with
-    /// `--large 4000 --small 400 --memory 800`: a member needs 600 MB for its caches and buffers,
-    /// regardless of its data size.
+    /// `--large 4000 --small 400 --memory 800`: the caches and buffers of a large member take
+    /// several hundred megabytes.
     Large(Box<large::LargeArgs>),
     /// Benchmark the scheduler's throughput in a large simulated cluster
     ///

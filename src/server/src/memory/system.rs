@@ -21,7 +21,7 @@ pub(super) fn return_free_pages() {
 }
 
 /// Calls [`return_free_pages`] forever.
-pub(crate) async fn keep_returning_free_pages() -> std::convert::Infallible {
+pub async fn keep_returning_free_pages() -> std::convert::Infallible {
     loop {
         return_free_pages();
         tokio::time::sleep(std::time::Duration::from_secs(5)).await;

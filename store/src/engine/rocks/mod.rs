@@ -88,6 +88,14 @@ impl DbHandle {
         value.ok().flatten().unwrap_or(0)
     }
 
+    /// Sizes the block cache by the tables.
+    fn resize_cache(&self, options: &RocksOptions) {
+        if let Some(mut cache) = self.cache.clone() {
+            let table_bytes = self.sum_properties(&["rocksdb.total-sst-files-size"]);
+            cache.set_capacity(options.cache_bytes_for(table_bytes));
+        }
+    }
+
     /// Sums the given integer properties over all column families.
     fn sum_properties(&self, names: &[&str]) -> u64 {
         Space::ALL
@@ -119,6 +127,8 @@ struct FlushTracker {
     /// Set when a flush or compaction fails because the disk is full. Cleared by the next
     /// successful flush.
     disk_full: AtomicBool,
+    /// Set by each flush, and cleared when the block cache is resized.
+    has_new_tables: AtomicBool,
 }
 
 #[derive(Default)]
@@ -175,6 +185,7 @@ struct FlushListener(Arc<FlushTracker>, Arc<GcTracker>);
 impl EventListener for FlushListener {
     fn on_flush_completed(&self, info: &FlushJobInfo) {
         self.0.disk_full.store(false, Ordering::Release);
+        self.0.has_new_tables.store(true, Ordering::Relaxed);
         if info.cf_name().as_deref() == Some(Space::Sys.name().as_bytes()) {
             self.0.record_flush(info.largest_seqno());
             self.1.record_flush(info.largest_seqno());
@@ -364,6 +375,9 @@ impl Engine for RocksEngine {
             .flushes
             .record_commit(handle.db().latest_sequence_number(), mark.clone());
         *self.applied.lock() = mark;
+        if handle.flushes.has_new_tables.swap(false, Ordering::Relaxed) {
+            handle.resize_cache(&self.options);
+        }
         Ok(())
     }
 
@@ -462,9 +476,10 @@ impl Engine for RocksEngine {
     }
 
     fn release_memory(&self) -> Result<(), EngineError> {
-        if let Some(mut cache) = self.current().cache.clone() {
+        let handle = self.current();
+        if let Some(mut cache) = handle.cache.clone() {
             cache.set_capacity(0);
-            cache.set_capacity(self.options.cache_bytes);
+            handle.resize_cache(&self.options);
         }
         self.flush().map(drop)
     }
@@ -679,7 +694,7 @@ pub(super) fn open_db(
     db_options.set_stats_dump_period_sec(0);
     db_options.set_ratelimiter(options.background_bytes_per_second, 100_000, 10);
     db_options.add_event_listener(FlushListener(flushes.clone(), gc.clone()));
-    let cache = block_cache(options.cache_bytes);
+    let cache = block_cache(options);
     let default = ColumnFamilyDescriptor::new(
         rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
         cf_options(None, options, &cache),
@@ -698,7 +713,7 @@ pub(super) fn open_db(
     let db = db.map_err(|e| io_error(dir, "open", &e))?;
     // A database that was just opened has empty memtables, so all of its records are durable.
     gc.record_flush(db.latest_sequence_number());
-    Ok(DbHandle {
+    let handle = DbHandle {
         db: Some(db),
         cache: Some(cache),
         dir: dir.to_owned(),
@@ -706,7 +721,9 @@ pub(super) fn open_db(
         flushes,
         gc,
         replaced: false.into(),
-    })
+    };
+    handle.resize_cache(options);
+    Ok(handle)
 }
 
 #[cfg(test)]

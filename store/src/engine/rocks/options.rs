@@ -9,13 +9,17 @@ use rocksdb::{
 /// A block that is larger than its shard is never cached, and a block can hold a value of 1.5 MiB.
 const MIN_CACHE_SHARD_BYTES: usize = 4 << 20;
 
-/// RocksDB's own limit for the number of shards that it chooses.
-const MAX_CACHE_SHARDS: usize = 64;
+/// The block cache of a small store. Its number of shards is chosen for this size.
+const MIN_CACHE_BYTES: usize = 16 << 20;
+
+/// The block cache has this fraction of the tables' size on disk. The kernel caches the files too.
+const DATA_BYTES_PER_CACHE_BYTE: u64 = 4;
 
 /// Memory and I/O budgets for RocksDB. The defaults suit a machine with 2 GiB and scale linearly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RocksOptions {
-    /// Size of the block cache that all column families share, including index and filter blocks.
+    /// Maximum size of the block cache that all column families share, including index and filter
+    /// blocks.
     pub cache_bytes: usize,
     /// Size of one memtable of a large column family. The small column families get an eighth of
     /// this.
@@ -36,17 +40,26 @@ impl Default for RocksOptions {
             cache_bytes: 256 << 20,
             // Small enough for the CPU cache: finding the insert position in the memtable is most
             // of the cost of a write.
-            write_buffer_bytes: 16 << 20,
-            all_write_buffers_bytes: 64 << 20,
+            write_buffer_bytes: 8 << 20,
+            all_write_buffers_bytes: 32 << 20,
             background_jobs: 4,
             background_bytes_per_second: 256 << 20,
         }
     }
 }
 
-/// Returns the cache that all column families share.
-pub(super) fn block_cache(bytes: usize) -> Cache {
-    let shards = (bytes / MIN_CACHE_SHARD_BYTES).clamp(1, MAX_CACHE_SHARDS);
+impl RocksOptions {
+    /// Returns the size of the block cache for tables of this total size.
+    pub(super) fn cache_bytes_for(&self, table_bytes: u64) -> usize {
+        let share = usize::try_from(table_bytes / DATA_BYTES_PER_CACHE_BYTE).unwrap_or(usize::MAX);
+        share.max(MIN_CACHE_BYTES).min(self.cache_bytes)
+    }
+}
+
+/// Returns the cache that all column families share, with the size for an empty store.
+pub(super) fn block_cache(options: &RocksOptions) -> Cache {
+    let bytes = options.cache_bytes_for(0);
+    let shards = (bytes / MIN_CACHE_SHARD_BYTES).max(1);
     let mut options = LruCacheOptions::default();
     options.set_capacity(bytes);
     options.set_num_shard_bits(shards.ilog2().cast_signed());
@@ -165,6 +178,41 @@ mod tests {
     fn reading_a_small_value_does_not_read_its_large_neighbors() {
         let bytes = bytes_read(8 << 20, &[LARGE_BYTES, 500, 500, LARGE_BYTES], &[1, 2]);
         assert!((1..16 << 10).contains(&bytes), "{bytes} bytes were read");
+    }
+
+    #[test]
+    fn cache_grows_with_the_tables_up_to_its_maximum() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = RocksOptions {
+            cache_bytes: 20 << 20,
+            ..RocksOptions::default()
+        };
+        let engine = RocksEngine::open(dir.path(), options).unwrap();
+        let capacity = || {
+            engine
+                .current()
+                .property(Space::Kv, "rocksdb.block-cache-capacity")
+        };
+        assert_eq!(capacity(), MIN_CACHE_BYTES as u64);
+        // The values must not compress.
+        let mut random = 1_u64;
+        let mut next = || {
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
+            random.to_be_bytes()
+        };
+        let value: Vec<u8> = (0..1 << 17).flat_map(|_| next()).collect();
+        for index in 0..90_u8 {
+            let mut batch = Batch::default();
+            batch.put(Space::Kv, vec![index], value.clone());
+            engine.commit(batch, AppliedMark::default()).unwrap();
+        }
+        engine.flush().unwrap();
+        engine
+            .commit(Batch::default(), AppliedMark::default())
+            .unwrap();
+        assert_eq!(capacity(), 20 << 20);
     }
 
     #[test]
