@@ -61,7 +61,7 @@ pub struct Metrics {
     pub binds: Counter,
     /// Seconds from when the scheduler first saw a pod until its binding.
     pub bind_seconds: Histogram,
-    /// Events dropped because the recorder's queue was full.
+    /// Events dropped because too many were waiting, even after combining them.
     pub events_dropped: Counter,
     /// Open node sessions.
     pub sessions: Gauge,
@@ -164,7 +164,7 @@ impl Metrics {
         );
         sub_registry.register(
             "events_dropped",
-            "Events dropped because the recorder's queue was full",
+            "Events dropped because too many were waiting, even after combining them",
             self.events_dropped.clone(),
         );
         sub_registry.register("node_sessions", "Open node sessions", self.sessions.clone());

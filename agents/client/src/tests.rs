@@ -167,8 +167,8 @@ async fn backlog_of_one_component_neither_delays_nor_drops_the_events_of_another
     let writer = tokio::spawn(writer);
     let writes = || servers.0.lock().len();
 
-    // The scheduler has one event in flight, a full queue, and one event too many.
-    let backlog = std::iter::repeat_n("scheduler", limits::MAX_QUEUED_EVENTS + 2);
+    // The scheduler has one event in flight, a full queue, and ten events that are combined.
+    let backlog = std::iter::repeat_n("scheduler", limits::MAX_QUEUED_EVENTS + 11);
     for (index, source) in backlog.chain(["cronjob-controller"]).enumerate() {
         let regarding = Regarding {
             kind: Kind::Pod,
@@ -180,9 +180,9 @@ async fn backlog_of_one_component_neither_delays_nor_drops_the_events_of_another
     }
     sleep(Duration::from_millis(500)).await;
     assert_eq!(writes(), 2, "each component has a write in flight");
-    assert_eq!(dropped.get(), 1);
+    assert_eq!(dropped.get(), 0);
 
     drop(recorder);
     writer.await.unwrap();
-    assert_eq!(writes(), limits::MAX_QUEUED_EVENTS + 2);
+    assert_eq!(writes(), limits::MAX_QUEUED_EVENTS + 3);
 }

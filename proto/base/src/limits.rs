@@ -63,12 +63,12 @@ limits! {
     // Store: watches
     MAX_WATCH_RING_REVISIONS: usize = 65_536 => "a watch that is behind the ring buffer reads \
         history from the storage engine";
-    MAX_WATCH_RING_BYTES: usize = 64 << 20 => "the oldest batches are evicted from the ring buffer";
+    MAX_WATCH_RING_BYTES: usize = 8 << 20 => "the oldest batches are evicted from the ring buffer";
     MAX_WATCH_STREAM_QUEUE: usize = 64 => "the watch falls back to catching up from history; \
         writes are never slowed down";
     MAX_WATCHES_PER_STREAM: usize = 10_000 => "the watch is rejected with TooManyRequests";
     // Store: Raft
-    MAX_WAL_TAIL_BYTES: usize = 64 << 20 => "older entries are read from the WAL segment files \
+    MAX_WAL_TAIL_BYTES: usize = 8 << 20 => "older entries are read from the WAL segment files \
         instead of memory";
     MAX_RAFT_APPENDS_IN_FLIGHT: usize = 64 => "the leader waits for the follower's acknowledgement";
     MAX_WAL_QUEUE: usize = 1_024 => "Raft waits for the WAL writer";
@@ -272,7 +272,8 @@ limits! {
     MAX_SCALE_DECISIONS: usize = 256 => "the autoscaler's oldest decision is dropped and can no \
         longer be shown or replayed";
     MAX_NODES_PER_SCALE_UP: usize = 1_000 => "further nodes are requested in the next round";
-    MAX_QUEUED_EVENTS: usize = 1_024 => "the event is dropped and counted";
+    MAX_QUEUED_EVENTS: usize = 1_024 => "further events are combined by namespace, kind and \
+        reason; beyond as many combinations, they are dropped and counted";
     MAX_NODE_SESSIONS: usize = 10_000 => "the session is rejected with TooManyRequests, and the \
         agent tries another server";
     MAX_STARTING_NODE_SESSIONS: usize = 32 => "another session waits for up to 2.5 seconds, and \

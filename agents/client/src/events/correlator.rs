@@ -1,28 +1,14 @@
-//! The Kubernetes event recorder, modelled on `client-go/tools/record`.
-//!
-//! A repeated event increments the count of the existing Event, similar events are aggregated into
-//! one, and a spam filter limits the rate of events per object. Recording an event never blocks or
-//! fails the caller. As in kube-controller-manager, each component has its own queue, so a busy one
-//! does not delay the events of the others.
+//! Decides whether an event creates an Event, increments one, or is dropped as spam.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
-use kontiki_base::env::{Env, MonoTime, WallMs};
-use kontiki_base::object::ObjectKey;
-use kontiki_base::{Code, limits};
+use kontiki_base::env::{MonoTime, WallMs};
+use kontiki_base::limits;
 use kontiki_machinery::hash::fnv64;
-use kontiki_model::Kind;
-use kontiki_model::meta::rfc3339;
-use kontiki_model::plan::{EventType, PatchType, Regarding};
-use prometheus_client::metrics::counter::Counter;
-use serde_json::{Value, json};
-use tokio::sync::mpsc;
+use kontiki_model::plan::{EventType, Regarding};
 
-use crate::api::Client;
+use super::queue::{COMBINED_PREFIX, QueuedEvent};
 
 /// Similar events are aggregated once they have more distinct messages than this within
 /// [`AGGREGATION_PERIOD`].
@@ -35,111 +21,6 @@ const SPAM_REFILL_INTERVAL: Duration = Duration::from_secs(300);
 
 /// How often the correlator drops the records that no longer affect any decision.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
-
-/// An event that is waiting to be written.
-#[derive(Clone, Debug)]
-struct QueuedEvent {
-    source: &'static str,
-    regarding: Regarding,
-    /// The `fieldPath` of the involved object. Empty if the event is about the whole object.
-    field_path: String,
-    event_type: EventType,
-    reason: String,
-    message: String,
-    timestamp: WallMs,
-}
-
-/// Records events without blocking.
-#[derive(Clone)]
-pub struct Recorder {
-    queue: mpsc::Sender<QueuedEvent>,
-    env: Arc<dyn Env>,
-    dropped: Counter,
-}
-
-impl std::fmt::Debug for Recorder {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Recorder")
-    }
-}
-
-impl Recorder {
-    /// Returns a recorder and a future that writes the recorded events for as long as it is polled.
-    pub fn new(
-        client: Client,
-        env: Arc<dyn Env>,
-        dropped: Counter,
-    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        Self::with_host(String::new(), client, env, dropped)
-    }
-
-    /// Like [`Recorder::new`], but the events name `host` as their source host and reporting
-    /// instance.
-    pub fn with_host(
-        host: String,
-        client: Client,
-        env: Arc<dyn Env>,
-        dropped: Counter,
-    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (queue, receiver) = mpsc::channel(limits::MAX_QUEUED_EVENTS);
-        let recorder = Self {
-            queue,
-            env: env.clone(),
-            dropped: dropped.clone(),
-        };
-        let new_writer =
-            move |queue| write_events(host.clone(), client.clone(), env.clone(), queue);
-        (recorder, dispatch_by_source(receiver, dropped, new_writer))
-    }
-
-    /// Returns whether the future that writes the events has been dropped.
-    pub fn has_stopped(&self) -> bool {
-        self.queue.is_closed()
-    }
-
-    /// Queues an event. If the queue of `source` is full, the event is dropped and counted.
-    pub fn record(
-        &self,
-        source: &'static str,
-        regarding: Regarding,
-        event_type: EventType,
-        reason: &str,
-        message: String,
-    ) {
-        self.record_with_field_path(
-            source,
-            regarding,
-            String::new(),
-            event_type,
-            reason,
-            message,
-        );
-    }
-
-    /// Queues an event about the part of an object at `field_path`.
-    pub fn record_with_field_path(
-        &self,
-        source: &'static str,
-        regarding: Regarding,
-        field_path: String,
-        event_type: EventType,
-        reason: &str,
-        message: String,
-    ) {
-        let event = QueuedEvent {
-            source,
-            regarding,
-            field_path,
-            event_type,
-            reason: reason.to_owned(),
-            message,
-            timestamp: self.env.now_wall(),
-        };
-        if self.queue.try_send(event).is_err() {
-            self.dropped.inc();
-        }
-    }
-}
 
 /// Identifies an event for deduplication: source, object, field path, type, reason and message.
 type EventKey = (&'static str, Regarding, String, EventType, String, String);
@@ -196,7 +77,7 @@ impl TokenBucket {
 
 /// Deduplicates, aggregates and rate-limits events, like client-go's `EventCorrelator`.
 #[derive(Default)]
-struct EventCorrelator {
+pub(super) struct EventCorrelator {
     recorded: BTreeMap<EventKey, RecordedEvent>,
     aggregates: BTreeMap<EventKey, AggregateRecord>,
     /// Warnings and normal events have separate buckets, so that the events of a recovery are not
@@ -207,7 +88,7 @@ struct EventCorrelator {
 
 /// The correlator's decision on an event.
 #[derive(Debug, PartialEq, Eq)]
-enum Correlation {
+pub(super) enum Correlation {
     Drop,
     /// Create an Event with this name and message.
     Create(String, String),
@@ -219,7 +100,7 @@ enum Correlation {
 }
 
 impl EventCorrelator {
-    fn correlate(&mut self, event: &QueuedEvent, now: MonoTime) -> Correlation {
+    pub(super) fn correlate(&mut self, event: &QueuedEvent, now: MonoTime) -> Correlation {
         if now >= self.next_prune {
             self.prune(now);
             self.next_prune = now.plus(PRUNE_INTERVAL);
@@ -231,7 +112,7 @@ impl EventCorrelator {
         let key = event_key(event, &message);
         evict_oldest(&mut self.recorded, |recorded| recorded.last_seen);
         if let Some(recorded) = self.recorded.get_mut(&key) {
-            recorded.count += 1;
+            recorded.count += event.count;
             recorded.last_seen = now;
             return Correlation::Increment {
                 name: recorded.name.clone(),
@@ -245,7 +126,7 @@ impl EventCorrelator {
             key,
             RecordedEvent {
                 name: name.clone(),
-                count: 1,
+                count: event.count,
                 first_timestamp: event.timestamp,
                 last_seen: now,
             },
@@ -297,20 +178,20 @@ impl EventCorrelator {
         if aggregate.messages.len() <= MAX_SIMILAR_EVENTS {
             aggregate.messages.insert(fnv64(event.message.as_bytes()));
         }
-        if aggregate.messages.len() > MAX_SIMILAR_EVENTS {
-            format!("(combined from similar events): {}", event.message)
+        if aggregate.messages.len() > MAX_SIMILAR_EVENTS && event.count == 1 {
+            format!("{COMBINED_PREFIX}{}", event.message)
         } else {
             event.message.clone()
         }
     }
 
-    fn first_timestamp_of(&self, event: &QueuedEvent, message: &str) -> WallMs {
+    pub(super) fn first_timestamp_of(&self, event: &QueuedEvent, message: &str) -> WallMs {
         self.recorded
             .get(&event_key(event, message))
             .map_or(event.timestamp, |recorded| recorded.first_timestamp)
     }
 
-    fn forget(&mut self, name: &str) {
+    pub(super) fn forget(&mut self, name: &str) {
         self.recorded.retain(|_, recorded| recorded.name != name);
     }
 }
@@ -327,146 +208,10 @@ fn evict_oldest<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, time_of: impl Fn(&V
     map.retain(|_, v| time_of(v) > cutoff);
 }
 
-fn event_namespace(event: &QueuedEvent) -> String {
-    let namespace = &event.regarding.key.namespace;
-    if namespace.is_empty() {
-        "default".into()
-    } else {
-        namespace.clone()
-    }
-}
-
-fn event_object(event: &QueuedEvent, host: &str, name: &str, message: &str) -> Value {
-    let timestamp = rfc3339(event.timestamp);
-    let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
-    json!({
-        "apiVersion": "v1",
-        "kind": "Event",
-        "metadata": { "name": name, "namespace": event_namespace(event) },
-        "involvedObject": {
-            "apiVersion": event.regarding.kind.api_version(),
-            "kind": event.regarding.kind.name(),
-            "namespace": event.regarding.key.namespace,
-            "name": event.regarding.key.name,
-            "uid": event.regarding.uid.0,
-            "fieldPath": non_empty(&event.field_path),
-        },
-        "type": event.event_type.as_str(),
-        "reason": event.reason,
-        "message": message,
-        "source": { "component": event.source, "host": non_empty(host) },
-        "reportingComponent": event.source,
-        "reportingInstance": host,
-        "count": 1,
-        "firstTimestamp": timestamp,
-        "lastTimestamp": timestamp,
-    })
-}
-
-/// Moves each event to the queue of its source, and runs one writer per queue. Returns when all
-/// recorders have been dropped and their events written.
-async fn dispatch_by_source<Writer: Future<Output = ()>>(
-    mut events: mpsc::Receiver<QueuedEvent>,
-    dropped: Counter,
-    new_writer: impl Fn(mpsc::Receiver<QueuedEvent>) -> Writer,
-) {
-    // Sources are constants, which bounds the number of queues.
-    let mut queues = BTreeMap::new();
-    let mut writers = FuturesUnordered::new();
-    loop {
-        let next = tokio::select! {
-            biased;
-            Some(()) = writers.next() => continue,
-            next = events.recv() => next,
-        };
-        let Some(event) = next else { break };
-        let queue = queues.entry(event.source).or_insert_with(|| {
-            let (queue, receiver) = mpsc::channel(limits::MAX_QUEUED_EVENTS);
-            writers.push(new_writer(receiver));
-            queue
-        });
-        if queue.try_send(event).is_err() {
-            dropped.inc();
-        }
-    }
-    drop(queues);
-    while writers.next().await.is_some() {}
-}
-
-/// Writes the events of one source, in order.
-async fn write_events(
-    host: String,
-    client: Client,
-    env: Arc<dyn Env>,
-    mut receiver: mpsc::Receiver<QueuedEvent>,
-) {
-    let mut correlator = EventCorrelator::default();
-    while let Some(event) = receiver.recv().await {
-        let result = match correlator.correlate(&event, env.now_mono()) {
-            Correlation::Drop => continue,
-            Correlation::Create(name, message) => client
-                .create(Kind::Event, &event_object(&event, &host, &name, &message))
-                .await
-                .map_err(|e| (name, e)),
-            Correlation::Increment {
-                name,
-                count,
-                message,
-            } => {
-                let patch = json!({
-                    "count": count,
-                    "lastTimestamp": rfc3339(event.timestamp),
-                    "message": message,
-                });
-                let key = ObjectKey::new(event_namespace(&event), name.clone());
-                let patched = client
-                    .patch(Kind::Event, &key, "", PatchType::Merge, &patch)
-                    .await;
-                match patched {
-                    // The Event has expired. Recreate it with the accumulated count.
-                    Err(e) if e.code == Code::NotFound => {
-                        let mut object = event_object(&event, &host, &name, &message);
-                        object["count"] = json!(count);
-                        object["firstTimestamp"] =
-                            json!(rfc3339(correlator.first_timestamp_of(&event, &message)));
-                        client
-                            .create(Kind::Event, &object)
-                            .await
-                            .map_err(|e| (name, e))
-                    }
-                    other => other.map_err(|e| (name, e)),
-                }
-            }
-        };
-        if let Err((name, error)) = result {
-            correlator.forget(&name);
-            tracing::debug!(%error, "cannot write event; dropping it");
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use kontiki_base::Uid;
-
     use super::*;
-
-    fn pod_event(object: &str, message: &str) -> QueuedEvent {
-        let regarding = Regarding {
-            kind: Kind::Pod,
-            key: ObjectKey::new("d", object),
-            uid: Uid("u".into()),
-        };
-        QueuedEvent {
-            source: "s",
-            regarding,
-            field_path: String::new(),
-            event_type: EventType::Normal,
-            reason: "R".into(),
-            message: message.into(),
-            timestamp: WallMs(1),
-        }
-    }
+    use crate::events::queue::tests::pod_event;
 
     #[test]
     fn correlator_counts_repeats_aggregates_similar_events_and_drops_spam() {
