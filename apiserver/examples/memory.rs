@@ -71,7 +71,7 @@ async fn main() -> Result<(), Error> {
 
     std::fs::create_dir_all(&directory)?;
     std::fs::write(directory.join("ca.crt"), ca.pem())?;
-    let kubeconfig = serde_json::json!({
+    let kubeconfig = kontiki_tree::json!({
         "apiVersion": "v1",
         "kind": "Config",
         "current-context": "memory",

@@ -4,6 +4,7 @@
 //! Each module imports only modules that are listed before it.
 //!
 //! - `cli`: the output formats that all commands share.
+//! - `json`: the fields of API responses.
 //! - `host`: this machine's name, addresses and files.
 //! - `pki`: CAs, certificates and join tokens.
 //! - `release`: verifies a release, and replaces this machine's binary with it.
@@ -24,6 +25,7 @@ pub mod config;
 pub mod doctor;
 pub mod host;
 pub mod install;
+pub mod json;
 pub mod lifecycle;
 mod migrate;
 pub mod moment;

@@ -86,7 +86,7 @@ impl Backup {
                 && let Imported::Object { object, .. } =
                     importer.decode(key, entry.value.clone()).await?
             {
-                nodes.push(object);
+                nodes.push(serde_json::json!(object));
             }
         }
         let stored_network = entries.get(NETWORK_KEY.as_bytes());

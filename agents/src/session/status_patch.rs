@@ -179,6 +179,7 @@ fn has_fields(stored: &Value, fields: &Map<String, Value>) -> bool {
 #[cfg(test)]
 mod tests {
     use kontiki_base::object::Gvk;
+    use kontiki_tree::ToValue as _;
 
     use super::*;
 
@@ -195,10 +196,9 @@ mod tests {
             version: "v1".into(),
             kind: "Pod".into(),
         };
-        let mut status =
-            kontiki_registry::patch::strategic(&pod, &reported(report).into_patch("u"), &gvk)
-                .unwrap()["status"]
-                .take();
+        let patch = reported(report).into_patch("u").to_value();
+        let patched = kontiki_registry::patch::strategic(&pod.to_value(), &patch, &gvk).unwrap();
+        let mut status = json!(patched["status"]);
         // Decoding drops the nulls of a new list element.
         for condition in status["conditions"].as_array_mut().unwrap() {
             condition

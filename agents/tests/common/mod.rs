@@ -24,6 +24,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::ApiConfig;
 use kontiki_control::Kind;
 use kontiki_proto::api as pb;
+use kontiki_tree::ToValue as _;
 use kontiki_wait::let_time_pass;
 use parking_lot::Mutex;
 use pb::resources_server::{Resources, ResourcesServer};
@@ -242,7 +243,12 @@ impl State {
             let resource_type = kontiki_registry::resource_table::Registry::builtin()
                 .resource(kind.group(), kind.version(), kind.plural())
                 .unwrap();
-            object = kontiki_registry::patch::strategic(old, &patch, &resource_type.gvk()).unwrap();
+            let patched = kontiki_registry::patch::strategic(
+                &old.to_value(),
+                &patch.to_value(),
+                &resource_type.gvk(),
+            );
+            object = serde_json::json!(patched.unwrap());
         } else {
             merge_patch(&mut object, &patch);
         }

@@ -1,7 +1,7 @@
 //! Aggregated APIs (kube-aggregator): `APIService` availability checks and merging into discovery
 //! and OpenAPI documents.
 
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use crate::json::{int_at, list_at, str_at};
 
@@ -262,7 +262,7 @@ pub fn add_to_openapi(index: &mut Value, remotes: &[RemoteApi]) {
     let mut remote_paths = Map::new();
     for RemoteApi { group, version, .. } in remotes.iter().filter(|remote| remote.is_available) {
         remote_paths.insert(
-            format!("apis/{group}/{version}"),
+            format!("apis/{group}/{version}").into(),
             json!({"serverRelativeURL": format!("/openapi/v3/apis/{group}/{version}")}),
         );
     }

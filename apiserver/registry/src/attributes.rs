@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 /// The identity of a requester (upstream's `user.Info`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

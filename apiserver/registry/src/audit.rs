@@ -195,7 +195,7 @@ impl Rule {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 
@@ -247,7 +247,7 @@ mod tests {
         ] {
             rule["level"] = json!("None");
             let policy =
-                Policy::deserialize(json!({"rules": [rule, {"level": "Request"}]})).unwrap();
+                Policy::deserialize(&json!({"rules": [rule, {"level": "Request"}]})).unwrap();
             assert_eq!(policy.validate(), Ok(()));
             assert_eq!(
                 targets.map(|target| policy.evaluate(&User::anonymous(), "get", target).is_none()),

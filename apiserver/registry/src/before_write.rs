@@ -4,16 +4,17 @@
 use std::collections::BTreeSet;
 
 use kontiki_base::limits;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
+use crate::accessor::Object;
 use crate::authz::User;
 use crate::field::{Errors, Path};
-use crate::json::{Size, at, copy_at, ensure_map, int_at, remove_at, semantic_eq, set_at, str_at};
+use crate::json::{Size, at, copy_at, ensure_map, remove_at, semantic_eq, set_at, str_at};
 use crate::resource_type::{ResourceType, Subresource};
 use crate::status::Status;
 use crate::strategy::{GenerationPolicy, StatusMetadataPolicy};
 use crate::validation::field_value::FieldValue;
-use crate::{disabled_fields, gaps, stored_form, validation};
+use crate::{disabled_fields, field, gaps, stored_form, validation};
 
 /// Server-provided inputs for creating an object.
 #[derive(Clone, Debug)]
@@ -55,7 +56,7 @@ pub fn prepare_create(
     obj: &mut Value,
     ctx: &CreateContext<'_>,
 ) -> Result<(), Status> {
-    let object_namespace = str_at(obj, &["metadata", "namespace"]);
+    let object_namespace = field!(Object.metadata.namespace).get(obj);
     if resource_type.namespaced && !object_namespace.is_empty() && object_namespace != ctx.namespace
     {
         return Err(Status::bad_request(
@@ -139,8 +140,8 @@ fn set_time_defaults(resource_type: &ResourceType, obj: &mut Value, old: &Value,
 }
 
 fn generate_name(obj: &mut Value, suffix: &str) {
-    let prefix = str_at(obj, &["metadata", "generateName"]);
-    if !str_at(obj, &["metadata", "name"]).is_empty() || prefix.is_empty() {
+    let prefix = field!(Object.metadata.generateName).get(obj);
+    if !field!(Object.metadata.name).get(obj).is_empty() || prefix.is_empty() {
         return;
     }
     let mut end = prefix.len().min(MAX_GENERATE_NAME_BYTES);
@@ -148,7 +149,7 @@ fn generate_name(obj: &mut Value, suffix: &str) {
         end -= 1;
     }
     let name = format!("{}{suffix}", &prefix[..end]);
-    set_at(obj, &["metadata", "name"], json!(name));
+    field!(Object.metadata.name).set(obj, json!(name));
 }
 
 /// Removes owner references that are exact duplicates.
@@ -184,7 +185,7 @@ fn reject_if_invalid(
     } else {
         Err(Status::invalid(
             resource_type,
-            str_at(obj, &["metadata", "name"]),
+            field!(Object.metadata.name).get(obj),
             errors,
         ))
     }
@@ -217,7 +218,7 @@ pub fn prepare_update(
         }
     }
     if !resource_type.namespaced {
-        remove_at(obj, &["metadata", "namespace"]);
+        field!(Object.metadata.namespace).remove(obj);
     }
     dedup_owner_references(obj);
     let is_status = restrict_to_endpoint(resource_type, obj, old, sub);
@@ -237,12 +238,8 @@ pub fn prepare_update(
     }
     ensure_status(resource_type, obj);
     if !is_status && should_bump_generation(resource_type, obj, old) {
-        let generation = int_at(old, &["metadata", "generation"]).unwrap_or(0);
-        set_at(
-            obj,
-            &["metadata", "generation"],
-            json!(generation.saturating_add(1)),
-        );
+        let generation = field!(Object.metadata.generation).get(old).unwrap_or(0);
+        field!(Object.metadata.generation).set(obj, json!(generation.saturating_add(1)));
     }
     let mut errors = Errors::default();
     // Upstream validates metadata twice, once generically and once in the kind's own validation,
@@ -335,7 +332,7 @@ fn restrict_to_endpoint(
             obj[name] = unchanged.unwrap_or_else(|| stored.clone());
         }
     }
-    set_at(obj, &["metadata"], metadata);
+    field!(Object.metadata).set(obj, metadata);
     set_at(obj, owned, value);
     sub.name == "status" || sub.name == "approval" || sub.name == "finalize"
 }
@@ -357,14 +354,14 @@ fn take_subresource_metadata(
     for field in preserved {
         copy_at(obj, old, &["metadata", field]);
     }
-    remove_at(obj, &["metadata"]).unwrap_or_default()
+    field!(Object.metadata).remove(obj).unwrap_or_default()
 }
 
 /// Keeps only the resource and resize policy changes of a `resize` request. If the request lists
 /// different containers, the whole list is kept, so that pod validation rejects it.
 fn restrict_to_resize(obj: &mut Value, old: &Value) -> bool {
     let requested = std::mem::replace(obj, old.clone());
-    copy_at(obj, &requested, &["metadata", "managedFields"]);
+    field!(Object.metadata.managedFields).copy(obj, &requested);
     for field in ["containers", "initContainers"] {
         let new_containers = crate::json::list_at(&requested, &["spec", field]);
         let containers = crate::json::list_mut(obj, &["spec", field]);
@@ -396,7 +393,7 @@ fn should_bump_generation(resource_type: &ResourceType, new: &Value, old: &Value
         let is_content =
             |name: &str| name != "metadata" && (name != "status" || !resource_type.has_status());
         let names = [new, old].into_iter().filter_map(Value::as_object);
-        let mut names = names.flat_map(serde_json::Map::keys);
+        let mut names = names.flat_map(kontiki_tree::Map::keys);
         names.any(|name| is_content(name) && new.get(name) != old.get(name))
     };
     match resource_type.strategy.generation {

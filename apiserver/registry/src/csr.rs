@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::field::{Errors, Path};
 use crate::json::{list_at, list_mut, semantic_eq, str_at};

@@ -3,14 +3,14 @@
 //! or CRD schema, and reports unknown and duplicate fields.
 
 use kontiki_base::object::Gvk;
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Value};
 
 use crate::field::{Errors, Path};
-use crate::json::go_quote;
+use crate::json::{NULL, go_quote};
 use crate::resource_type::ResourceType;
 use crate::schema::json::MAX_REPORTED_FIELDS;
 use crate::schema::normalize::type_meta_error;
-use crate::schema::{normalize_and_prune, schema_of};
+use crate::schema::{normalize_and_prune, normalize_changes, schema_of};
 use crate::status::Status;
 use crate::structural::PruneError;
 
@@ -72,7 +72,7 @@ pub fn decode(
     decode_with(
         &resource_type.gvk(),
         resource_type.custom_schema.is_some(),
-        |body| normalize_resource(resource_type, body),
+        |body| normalize_resource(resource_type, body, &NULL),
         body,
         duplicates,
         mode,
@@ -156,8 +156,9 @@ fn decode_with(
 fn normalize_resource(
     resource_type: &ResourceType,
     object: &mut Value,
+    stored: &Value,
 ) -> Result<Vec<String>, PruneError> {
-    let mut unknown = normalize_and_prune(&resource_type.gvk(), object)?;
+    let mut unknown = normalize_changes(&resource_type.gvk(), object, stored)?;
     if let Some(schema) = &resource_type.custom_schema {
         unknown.extend(schema.prune(object)?);
         unknown.truncate(MAX_REPORTED_FIELDS);
@@ -165,11 +166,12 @@ fn normalize_resource(
     Ok(unknown)
 }
 
-/// Decodes the result of a JSON, merge or strategic merge patch. Errors are a 422 on the field
+/// Decodes the result of a JSON, merge or strategic merge patch of `stored`. Errors are a 422 on the field
 /// `patch`. `duplicates` is as for [`decode`], but refers to the patch. Errors quote the JSON
 /// of `patched` as it was before decoding, which `original` must return.
 pub fn decode_patched(
     resource_type: &ResourceType,
+    stored: &Value,
     mut patched: Value,
     original: impl Fn() -> String,
     duplicates: &[String],
@@ -180,7 +182,7 @@ pub fn decode_patched(
         e.invalid(&Path::new("patch"), patched_json, message);
         Status::invalid_kind("", "", "", &e)
     };
-    let unknown = normalize_resource(resource_type, &mut patched)
+    let unknown = normalize_resource(resource_type, &mut patched, stored)
         .map_err(|e| invalid_patch(original(), e.to_string()))?;
     let unknown = unknown
         .iter()
@@ -224,9 +226,7 @@ pub fn check_kind(expected: &Gvk, value: &mut Value) -> Result<(), Status> {
             )));
         }
     }
-    let get_str = |map: &Map<String, Value>, k: &str| {
-        map.get(k).and_then(Value::as_str).unwrap_or("").to_string()
-    };
+    let get_str = |map: &Map, k: &str| map.get(k).and_then(Value::as_str).unwrap_or("").to_string();
     let api_version = get_str(map, "apiVersion");
     let kind = get_str(map, "kind");
     let expected_api_version = expected.api_version();

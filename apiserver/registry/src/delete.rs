@@ -3,7 +3,7 @@
 //! Follows `pkg/registry/generic/registry/store.go` and `pkg/registry/rest/delete.go` in
 //! `k8s.io/apiserver`.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::field::{Errors, Path};
 use crate::json::{int_at, list_at, set_at, str_at};

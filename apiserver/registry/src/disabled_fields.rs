@@ -3,7 +3,7 @@
 //! As in Kubernetes, a write loses such a field unless the stored object already uses it. Unlike in
 //! Kubernetes, the client is warned.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::gaps::pod_spec_path;
 use crate::json::{at, at_mut, bool_at, list_at, str_at};
@@ -356,7 +356,7 @@ fn remove(value: &mut Value, path: &[&str], condition: &[&str]) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
     use crate::resource_table::Registry;

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use kontiki_base::object::Gvk;
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::resource_table::{Group, Registry};
@@ -44,7 +44,7 @@ pub fn api_group(registry: &Registry, group: &str) -> Option<Value> {
     Some(Value::Object(fields))
 }
 
-fn group_fields(group: &Group) -> Map<String, Value> {
+fn group_fields(group: &Group) -> Map {
     let versions: Vec<Value> = group
         .versions
         .iter()
@@ -56,7 +56,7 @@ fn group_fields(group: &Group) -> Map<String, Value> {
         "preferredVersion".into(),
         versions.first().cloned().unwrap_or_default(),
     );
-    fields.insert("versions".into(), Value::Array(versions));
+    fields.insert("versions".into(), Value::Array(versions.into()));
     fields
 }
 

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use kontiki_base::limits;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::json::{abbreviate, go_json, go_quote};
 
@@ -330,7 +330,7 @@ impl Errors {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

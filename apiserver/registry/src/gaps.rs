@@ -2,7 +2,7 @@
 //! against the table in [`kontiki_base::gaps`].
 
 use kontiki_base::gaps::{self, Gap, POD_SPEC};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::json::at;
 use crate::resource_type::ResourceType;
@@ -65,7 +65,7 @@ fn matches_field(value: &Value, path: &[&str], expected: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
     use crate::resource_table::Registry;

@@ -3,8 +3,8 @@
 
 use std::borrow::Cow;
 
+use kontiki_tree::{Map, Value};
 use serde::Deserialize;
-use serde_json::{Map, Value};
 
 /// A key or other JSON string, which is borrowed from the input unless it has escapes.
 #[derive(Deserialize)]
@@ -24,9 +24,48 @@ pub fn at<'a>(root: &'a Value, path: &[&str]) -> &'a Value {
 pub fn nesting_depth(value: &Value) -> usize {
     match value {
         Value::Array(list) => 1 + list.iter().map(nesting_depth).max().unwrap_or(0),
-        Value::Object(map) => 1 + map.values().map(nesting_depth).max().unwrap_or(0),
+        Value::Object(map) => match map.as_unparsed() {
+            Some(json) => nesting_depth_of_text(json),
+            None => 1 + map.values().map(nesting_depth).max().unwrap_or(0),
+        },
         _ => 0,
     }
+}
+
+fn nesting_depth_of_text(json: &str) -> usize {
+    let mut depth = 0_usize;
+    let mut deepest = 0;
+    for byte in outside_strings(json) {
+        match byte {
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        deepest = deepest.max(depth);
+    }
+    deepest
+}
+
+/// Iterates over the bytes of JSON text that are not part of a string.
+fn outside_strings(json: &str) -> impl Iterator<Item = u8> {
+    let mut rest = json.as_bytes();
+    std::iter::from_fn(move || {
+        while let Some(string) = rest.strip_prefix(b"\"") {
+            rest = after_string(string);
+        }
+        rest.split_off_first().copied()
+    })
+}
+
+/// Skips the rest of a JSON string whose opening quote has been read.
+pub fn after_string(mut rest: &[u8]) -> &[u8] {
+    while let Some(at) = memchr::memchr2(b'"', b'\\', rest) {
+        if rest[at] == b'"' {
+            return &rest[at + 1..];
+        }
+        rest = rest.get(at + 2..).unwrap_or_default();
+    }
+    &[]
 }
 
 /// Size measurements of a JSON value.
@@ -56,6 +95,13 @@ impl Size {
             Value::Array(list) => {
                 self.bytes += list.len();
                 list.iter().for_each(|item| self.add(item));
+            }
+            Value::Object(map) if let Some(json) = map.as_unparsed() => {
+                // A field set has only objects. A brace in one of its keys counts as another one.
+                let objects = memchr::memchr_iter(b'{', json.as_bytes()).count();
+                self.values += objects - 1;
+                self.objects += objects;
+                self.bytes += json.len() - 1;
             }
             Value::Object(map) => {
                 self.objects += 1;
@@ -102,7 +148,7 @@ pub fn list_at<'a>(root: &'a Value, path: &[&str]) -> &'a [Value] {
 }
 
 /// Returns the map at `path`.
-pub fn map_at<'a>(root: &'a Value, path: &[&str]) -> Option<&'a Map<String, Value>> {
+pub fn map_at<'a>(root: &'a Value, path: &[&str]) -> Option<&'a Map> {
     at(root, path).as_object()
 }
 
@@ -125,7 +171,7 @@ pub fn at_mut<'a>(node: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
 
 /// Returns the map at `path`. Creates the map and its parents if they are absent or have another
 /// type.
-pub fn ensure_map<'a>(node: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
+pub fn ensure_map<'a>(node: &'a mut Value, path: &[&str]) -> &'a mut Map {
     let mut node = node;
     for key in path {
         node = coerce_to_map(node).entry(*key).or_insert(Value::Null);
@@ -141,13 +187,13 @@ pub fn ensure_list<'a>(root: &'a mut Value, path: &[&str]) -> &'a mut Vec<Value>
         .entry(*last)
         .or_insert(Value::Null);
     if !slot.is_array() {
-        *slot = Value::Array(Vec::new());
+        *slot = Value::Array(Default::default());
     }
     slot.as_array_mut()
         .expect("the value was just set to an array")
 }
 
-fn coerce_to_map(value: &mut Value) -> &mut Map<String, Value> {
+fn coerce_to_map(value: &mut Value) -> &mut Map {
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }
@@ -157,14 +203,14 @@ fn coerce_to_map(value: &mut Value) -> &mut Map<String, Value> {
 }
 
 /// Sets a field of a map if it is absent or null.
-pub fn set_default(map: &mut Map<String, Value>, key: &str, value: impl Into<Value>) {
+pub fn set_default(map: &mut Map, key: &str, value: impl Into<Value>) {
     if map.get(key).is_none_or(Value::is_null) {
         map.insert(key.into(), value.into());
     }
 }
 
 /// Like [`set_default`], but also replaces an empty string (for a non-pointer Go string).
-pub fn set_default_str(map: &mut Map<String, Value>, key: &str, value: &str) {
+pub fn set_default_str(map: &mut Map, key: &str, value: &str) {
     if map
         .get(key)
         .is_none_or(|v| v.is_null() || v.as_str() == Some(""))
@@ -174,7 +220,7 @@ pub fn set_default_str(map: &mut Map<String, Value>, key: &str, value: &str) {
 }
 
 /// Like [`set_default`], but also replaces 0 (for a non-pointer Go integer).
-pub fn set_default_int(map: &mut Map<String, Value>, key: &str, value: i64) {
+pub fn set_default_int(map: &mut Map, key: &str, value: i64) {
     if map
         .get(key)
         .is_none_or(|v| v.is_null() || v.as_i64() == Some(0))
@@ -187,9 +233,7 @@ pub fn set_default_int(map: &mut Map<String, Value>, key: &str, value: i64) {
 pub fn set_at(root: &mut Value, path: &[&str], value: Value) {
     let (last, parents) = path.split_last().expect("the path is not empty");
     if value.is_null() {
-        if let Some(Value::Object(map)) = at_mut(root, parents) {
-            map.remove(*last);
-        }
+        remove_at(root, path);
     } else {
         ensure_map(root, parents).insert((*last).into(), value);
     }
@@ -198,6 +242,8 @@ pub fn set_at(root: &mut Value, path: &[&str], value: Value) {
 /// Removes the field at `path` and returns its value.
 pub fn remove_at(root: &mut Value, path: &[&str]) -> Option<Value> {
     let (last, parents) = path.split_last().expect("the path is not empty");
+    // Mutable access would copy shared maps, even if there is nothing to remove.
+    at(root, parents).get(*last)?;
     at_mut(root, parents)?.as_object_mut()?.remove(*last)
 }
 
@@ -211,6 +257,7 @@ pub fn copy_at(target: &mut Value, source: &Value, path: &[&str]) {
 /// empty containers).
 pub fn semantic_eq(a: &Value, b: &Value) -> bool {
     match (a, b) {
+        _ if a.is_same(b) => true,
         (Value::Object(x), Value::Object(y)) => {
             x.iter()
                 .all(|(key, v)| semantic_eq(v, y.get(key).unwrap_or(&NULL)))
@@ -249,7 +296,7 @@ pub use kontiki_machinery::quote::go_quote;
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -2,9 +2,12 @@
 
 use std::fmt;
 
+use kontiki_tree::{Map, Value};
 use serde::Deserialize;
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Value};
+use serde::de::{
+    DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor,
+};
+use serde_json::value::RawValue;
 
 use crate::json::Key;
 
@@ -23,24 +26,40 @@ pub enum Fields {
     ScalarsAnd(&'static [(&'static str, Fields)]),
     /// The value if it is a scalar, and otherwise like `CheckOnly`.
     Scalar,
+    /// All of a value, but an object is left [unparsed](Map::unparsed). Only for JSON that a server
+    /// has printed.
+    Unparsed,
     /// These parts of the named fields, and all of the others.
     Except(&'static [(&'static str, Fields)]),
 }
 
 impl Fields {
+    /// A whole stored object. Its field sets, which are up to half of it, are rarely read.
+    pub const STORED_OBJECT: Self = Self::Except(&[(
+        "metadata",
+        Self::Except(&[(
+            "managedFields",
+            Self::Except(&[("fieldsV1", Self::Unparsed)]),
+        )]),
+    )]);
+
     /// Returns the selected part of `json`. A scalar in place of an object is kept.
     ///
     /// # Errors
     /// Fails if `json` is not valid JSON.
     pub fn parse(self, json: &[u8]) -> serde_json::Result<Value> {
-        let mut deserializer = serde_json::Deserializer::from_slice(json);
+        // Checking all bytes at once is faster than checking each string.
+        let text = str::from_utf8(json).map_err(serde_json::Error::custom)?;
+        let mut deserializer = serde_json::Deserializer::from_str(text);
         let value = self.deserialize(&mut deserializer)?;
         deserializer.end().map(|()| value)
     }
 
     fn of_field(self, name: &str) -> Self {
         let (listed, others) = match self {
-            Self::All | Self::Nothing | Self::CheckOnly | Self::Scalar => return self,
+            Self::All | Self::Nothing | Self::CheckOnly | Self::Scalar | Self::Unparsed => {
+                return self;
+            }
             Self::ScalarsAnd(listed) => (listed, Self::Scalar),
             Self::Only(listed) => (listed, Self::Nothing),
             Self::Except(listed) => (listed, Self::All),
@@ -56,6 +75,10 @@ impl<'de> DeserializeSeed<'de> for Fields {
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         match self {
             Self::All => Value::deserialize(deserializer),
+            Self::Unparsed => match <&RawValue>::deserialize(deserializer)?.get() {
+                json if json.starts_with('{') => Ok(Map::unparsed(json).into()),
+                json => json.parse().map_err(D::Error::custom),
+            },
             _ => deserializer.deserialize_any(self),
         }
     }
@@ -104,9 +127,9 @@ impl<'de> Visitor<'de> for Fields {
                 Self::CheckOnly => fields.next_value_seed(Check)?,
                 Self::Scalar => match fields.next_value_seed(Self::Scalar)? {
                     Value::Null => {}
-                    scalar => _ = object.insert(name.into_owned(), scalar),
+                    scalar => _ = object.insert(name.into(), scalar),
                 },
-                part => _ = object.insert(name.into_owned(), fields.next_value_seed(part)?),
+                part => _ = object.insert(name.into(), fields.next_value_seed(part)?),
             }
         }
         Ok(object.into())
@@ -151,7 +174,7 @@ impl<'de> Visitor<'de> for Check {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::Fields::{All, Except, Nothing, Only};
 

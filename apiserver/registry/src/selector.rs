@@ -10,7 +10,7 @@ use std::fmt;
 use kontiki_base::limits;
 use kontiki_machinery::selector::Op;
 pub use kontiki_machinery::selector::Requirement;
-use serde_json::Value;
+use kontiki_tree::{Text, Value};
 
 use crate::json::{list_at, map_at, str_at};
 use crate::resource_type::ResourceType;
@@ -86,8 +86,8 @@ impl LabelSelector {
     /// map matches nothing.
     pub fn from_map(v: &Value) -> Self {
         let pairs = v.as_object().into_iter().flatten();
-        let to_requirement = |(k, v): (&String, &Value)| Requirement {
-            key: k.clone(),
+        let to_requirement = |(k, v): (&Text, &Value)| Requirement {
+            key: k.to_string(),
             op: Op::Equals,
             values: BTreeSet::from([v.as_str().unwrap_or("").to_string()]),
         };
@@ -312,7 +312,7 @@ fn extract_field(resource_type: &ResourceType, obj: &Value, field: &str) -> Stri
             None => {
                 let path: Vec<&str> = field.split('.').collect();
                 match crate::json::at(obj, &path) {
-                    Value::String(s) => s.clone(),
+                    Value::String(s) => s.to_string(),
                     v @ (Value::Bool(_) | Value::Number(_)) => v.to_string(),
                     _ => String::new(),
                 }

@@ -2,7 +2,7 @@
 //! kube-apiserver.
 
 use kontiki_base::{Code, KvError, limits};
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use crate::field::Errors;
 use crate::json::{abbreviate, go_quote};

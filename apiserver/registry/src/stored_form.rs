@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use kontiki_base::object::Gvk;
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Value};
 
 use crate::defaults::pod::round_resource_list;
 use crate::json::{NULL, list_at};
@@ -123,7 +123,7 @@ impl Spelling {
     }
 
     /// Adds or removes the fields of one struct whose presence makes no difference.
-    fn adjust_presence(self, schema: &StructSchema, fields: &mut Map<String, Value>, old: &Value) {
+    fn adjust_presence(self, schema: &StructSchema, fields: &mut Map, old: &Value) {
         for (name, implied) in &schema.implied {
             let sent = fields.get(name);
             let was_absent = old.is_object() && old.get(name).is_none();
@@ -135,7 +135,7 @@ impl Spelling {
                     fields.remove(name);
                 }
             } else if sent.is_none() && (!is_nullable || old[name] == *implied) {
-                fields.insert(name.clone(), implied.clone());
+                fields.insert(name.as_str().into(), implied.clone());
             }
         }
     }

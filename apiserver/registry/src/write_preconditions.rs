@@ -3,7 +3,7 @@
 //!
 //! For deletion, see [`crate::delete`].
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::{Errors, Path};
 use crate::json::str_at;
@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn write_that_changes_only_managed_fields_times_is_a_no_op() {
-        let old = serde_json::json!({
+        let old = kontiki_tree::json!({
             "metadata": {
                 "resourceVersion": "5",
                 "managedFields": [{ "manager": "a", "time": "x" }],

@@ -17,7 +17,7 @@ use kontiki_registry::resource_type::Subresource;
 use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::WriteVerb;
 use kontiki_registry::{disabled_fields, json};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::dispatcher::AdmissionDispatcher;
 use super::field_manager;

@@ -8,7 +8,7 @@ use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::json::{list_at, semantic_eq, str_at};
 use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::WriteVerb;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::state::AdmissionChain;
 use crate::error::Result;

@@ -9,7 +9,7 @@ use kontiki_registry::csr;
 use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::state::AdmissionChain;
 use crate::certificates::pkcs10::CsrError;

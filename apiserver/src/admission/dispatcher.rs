@@ -25,8 +25,8 @@ use kontiki_registry::dynamic_admission::review::ReviewRequest;
 use kontiki_registry::json::str_at;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::normalize_and_prune;
-use serde_json::Value;
-use serde_json::json;
+use kontiki_tree::Value;
+use kontiki_tree::json;
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -444,11 +444,11 @@ impl AdmissionDispatcher<'_> {
             return scale::set_replicas(&paths, Some(object), &mutated, &self.target.name)
                 .map_err(PluginError::from);
         }
-        let text = mutated.to_string();
         let mut decoded = decode::decode_patched(
             resource_type,
-            mutated,
-            || text.clone(),
+            &Value::Null,
+            mutated.clone(),
+            || mutated.to_string(),
             &[],
             FieldValidation::Ignore,
         )?;

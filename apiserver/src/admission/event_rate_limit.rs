@@ -9,9 +9,9 @@ use kontiki_base::env::MonoTime;
 use kontiki_registry::admission::Request;
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
+use kontiki_tree::Value;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::error::{ConfigError, Result};
 use crate::util::config_file;
@@ -123,14 +123,14 @@ impl EventRateLimit {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 
     #[test]
     fn bucket_refills_at_its_rate_and_outlasts_fuller_ones() {
         let limit = json!({"type": "User", "qps": 2, "burst": 3, "cacheSize": 2});
-        let limit: Limit = serde_json::from_value(limit).unwrap();
+        let limit: Limit = kontiki_tree::from_value(limit).unwrap();
         let at = |ms| MonoTime::default().plus(Duration::from_millis(ms));
         let taken = |ms| (0..9).filter(|_| limit.take_token("a", at(ms))).count();
         assert_eq!([0, 499, 500, 9_000].map(taken), [3, 0, 1, 3]);

@@ -7,7 +7,7 @@ use kontiki_registry::authz::User;
 use kontiki_registry::field::{Errors, Path, Reason};
 use kontiki_registry::json::{copy_at, set_at};
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{ToValue as _, Value};
 
 use crate::error::Result;
 use crate::storage::Target;
@@ -23,7 +23,11 @@ pub(super) fn record_author(user: &User, new: &mut Value, old: Option<&Value>) {
         groups: user.groups.clone(),
         extra: user.extra.clone(),
     };
-    set_at(new, &author::FIELD_PATH, json!(creator));
+    set_at(
+        new,
+        &author::FIELD_PATH,
+        serde_json::json!(creator).to_value(),
+    );
 }
 
 pub(super) fn validate(
@@ -50,7 +54,7 @@ pub(super) fn validate(
             } else {
                 Scope::Cluster
             };
-            if let Err(error) = validate::parse(new["spec"].clone(), &scope) {
+            if let Err(error) = validate::parse(serde_json::json!(new["spec"]), &scope) {
                 let error = error.within("spec");
                 let path = Path::new(&error.field);
                 errors.push(Reason::InvalidOmitValue, &path, Value::Null, error.reason);

@@ -2,7 +2,7 @@
 
 use kontiki_registry::patch::{self, FieldWriter};
 use kontiki_registry::resource_type::ResourceType;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::storage::resources::custom::CustomResourceInfo;
 use crate::storage::writer::SERVER_PREFIX;

@@ -13,7 +13,7 @@ use kontiki_registry::admission::node_port::NodePortRange;
 use kontiki_registry::admission::service::Allocations;
 use kontiki_registry::admission::{self, DefaultPlugin, RelatedObjects, Request, RequiredObjects};
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::state::AdmissionChain;
 use super::taken::CachedAllocations;

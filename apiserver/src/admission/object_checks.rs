@@ -1,9 +1,11 @@
 //! Checks that every submitted object must pass, whatever its resource.
 
 use kontiki_base::{Code, limits};
+use kontiki_registry::accessor::Object;
+use kontiki_registry::field;
 use kontiki_registry::json;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::error::Result;
 use crate::storage::Target;
@@ -26,18 +28,14 @@ pub(crate) fn check_depth(object: &Value) -> Result<()> {
 /// Checks that the object's name and namespace match the URL, and fills them in if they are
 /// missing.
 pub(crate) fn check_identity(target: &Target, object: &mut Value) -> Result<()> {
-    let name = json::str_at(object, &["metadata", "name"]);
+    let name = field!(Object.metadata.name).get(object);
     if !name.is_empty() && name != target.name {
         return Err(Status::bad_request(format!(
             "the name of the object ({name}) does not match the name on the URL ({})",
             target.name
         )));
     }
-    json::set_at(
-        object,
-        &["metadata", "name"],
-        Value::String(target.name.clone()),
-    );
+    field!(Object.metadata.name).set(object, target.name.as_str());
     check_namespace(target, object)
 }
 
@@ -46,16 +44,12 @@ pub(crate) fn check_namespace(target: &Target, object: &mut Value) -> Result<()>
     if !target.resource_type.namespaced {
         return Ok(());
     }
-    let namespace = json::str_at(object, &["metadata", "namespace"]);
+    let namespace = field!(Object.metadata.namespace).get(object);
     if !namespace.is_empty() && namespace != target.namespace {
         return Err(Status::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         ));
     }
-    json::set_at(
-        object,
-        &["metadata", "namespace"],
-        Value::String(target.namespace.clone()),
-    );
+    field!(Object.metadata.namespace).set(object, target.namespace.as_str());
     Ok(())
 }

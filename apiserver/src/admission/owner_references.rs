@@ -7,7 +7,7 @@ use kontiki_registry::admission::Request;
 use kontiki_registry::authz;
 use kontiki_registry::json::{list_at, str_at};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::state::AdmissionChain;
 use crate::error::Result;

@@ -9,7 +9,7 @@ use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::json::{remove_at, semantic_eq, str_at};
 use kontiki_registry::status::Status;
 use kontiki_registry::strategy::pod_certificate;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::state::AdmissionChain;
 use crate::certificates::{pod_certificate as x509, trust_bundle};

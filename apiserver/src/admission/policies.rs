@@ -28,7 +28,7 @@ use kontiki_registry::dynamic_admission::policy::ValidationResult;
 use kontiki_registry::dynamic_admission::policy::Violation;
 use kontiki_registry::patch::FieldWriter;
 use kontiki_registry::selector::LabelSelector;
-use serde_json::Value;
+use kontiki_tree::Value;
 use std::sync::Arc;
 
 impl AdmissionDispatcher<'_> {
@@ -257,7 +257,7 @@ impl AdmissionDispatcher<'_> {
                 self.options.warnings.add(&[text]);
             }
             if binding.audits {
-                let failure = serde_json::json!({
+                let failure = kontiki_tree::json!({
                     "message": message,
                     "policy": policy.name,
                     "binding": binding.name,

@@ -9,7 +9,7 @@ use kontiki_registry::flow_control::defaults as flow;
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
 use kontiki_registry::strategy::{pod_certificate, trust_bundle};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::state::AdmissionChain;
 use crate::error::Result;

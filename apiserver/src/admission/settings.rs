@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use kontiki_registry::admission::optional::Plugin;
 use kontiki_registry::admission::{Config, DefaultPlugin};
+use kontiki_tree::{Value, json};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::event_rate_limit::EventRateLimit;
 use crate::error::ConfigError;
@@ -172,7 +172,7 @@ impl Plugins {
                 ));
             }
             ("PodNodeSelector", document) => {
-                let selectors = serde_path_to_error::deserialize(document.unwrap_or(json!({})));
+                let selectors = serde_path_to_error::deserialize(&document.unwrap_or(json!({})));
                 optional.push(Plugin::PodNodeSelector(
                     selectors.map_err(ConfigError::invalid)?,
                 ));

@@ -15,7 +15,7 @@ use kontiki_registry::dynamic_admission::review::AdmissionResponse;
 use kontiki_registry::dynamic_admission::webhook::Webhook;
 use kontiki_registry::patch;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 impl AdmissionDispatcher<'_> {
     /// Calls a mutating webhook and applies its patch. Returns whether the object changed.

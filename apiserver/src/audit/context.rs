@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kontiki_registry::status::Status;
+use kontiki_tree::Value;
 use parking_lot::Mutex;
-use serde_json::Value;
 
 #[derive(Debug, Default)]
 pub(crate) struct AuditContext {

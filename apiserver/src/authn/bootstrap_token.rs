@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use kontiki_base::{Code, Revision};
 use kontiki_registry::authz::User;
 use kontiki_registry::json::str_at;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::error::TokenError;
 use crate::storage::{Storage, Target};

@@ -271,7 +271,7 @@ impl Authenticators {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use kontiki_tree::{Value, json};
 
     use super::*;
 

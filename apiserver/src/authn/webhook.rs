@@ -12,8 +12,8 @@ use kontiki_base::problem::Problem;
 use kontiki_proto::dependency::DependencyHealth;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::{list_at, str_at};
+use kontiki_tree::{Value, json};
 use ring::digest::{SHA256, digest};
-use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::credentials::authenticated_user;
@@ -149,7 +149,7 @@ impl TokenWebhook {
             .as_object()
             .into_iter()
             .flatten()
-            .map(|(key, values)| (key.clone(), string_list(values)))
+            .map(|(key, values)| (key.to_string(), string_list(values)))
             .collect();
         Ok((
             User {

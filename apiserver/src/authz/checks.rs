@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use kontiki_registry::authz::{Decision, Target, User};
 use kontiki_registry::status::Status;
+use kontiki_tree::Value;
 use parking_lot::{Mutex, MutexGuard};
-use serde_json::Value;
 
 use super::authorizer::Authorizer;
 use super::request::AccessRequest;

@@ -12,12 +12,12 @@ use std::time::Duration;
 use kontiki_base::env::Env;
 use kontiki_base::problem::Problem;
 use kontiki_registry::dynamic_admission::expression::MatchConditions;
+use kontiki_tree::json;
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::json;
 
 use super::request::Opinion;
 use super::webhook::{self, Webhook, WebhookOptions};
@@ -164,7 +164,7 @@ impl WebhookEntry {
                 FailurePolicy::Deny => Opinion::Deny,
             },
             conditions: MatchConditions::from_spec(
-                &json!({"matchConditions": self.match_conditions}),
+                &json!({"matchConditions": serde_json::json!(self.match_conditions)}),
             ),
         };
         let ConnectionInfo::KubeConfigFile(path) = self.connection_info;

@@ -7,7 +7,7 @@ use kontiki_registry::authz::User;
 use kontiki_registry::json::str_at;
 use kontiki_registry::rbac::{self, EscalationError, Grant, Kind, Policy};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::authorizer::Authorizer;
 use super::checks::Checks;

@@ -17,8 +17,8 @@ use kontiki_registry::rbac::node_access::{self, NodeResource};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::selector::FieldSelector;
 use kontiki_registry::status::Status;
+use kontiki_tree::Value;
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use super::request::{AccessDetails, AccessRequest, Opinion, Verdict};
 use crate::error::Result;

@@ -3,7 +3,7 @@
 use kontiki_registry::authz::{Decision, Target, User};
 use kontiki_registry::json::str_at;
 use kontiki_registry::selector;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::request::path::Path;
 use crate::request::request_info::RequestInfo;

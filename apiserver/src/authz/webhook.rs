@@ -13,10 +13,10 @@ use kontiki_registry::cel::Program;
 use kontiki_registry::cel::check::check_lenient_returning;
 use kontiki_registry::dynamic_admission::expression::{MatchConditions, to_cel_value};
 use kontiki_registry::json::{abbreviate, remove_at};
+use kontiki_tree::{Map, Value, json};
 use prometheus_client::metrics::counter::Counter;
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
 use super::request::{AccessRequest, Opinion, Verdict};
@@ -223,7 +223,7 @@ impl Webhook {
 /// A response without a status has no opinion. One with a wrong type is an error, so that the
 /// failure policy applies.
 fn to_verdict(response: &[u8]) -> serde_json::Result<Verdict> {
-    let review: Map<String, Value> = serde_json::from_slice(response)?;
+    let review: Map = serde_json::from_slice(response)?;
     let Some(status) = review.get("status").filter(|status| !status.is_null()) else {
         return Ok(Verdict::default());
     };

@@ -7,10 +7,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_registry::csr::Subject;
 use kontiki_registry::json::str_at;
+use kontiki_tree::Value;
 use rcgen::SanType;
 use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject as _;
-use serde_json::Value;
 use x509_parser::prelude::{
     FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest, X509Error,
 };
@@ -152,7 +152,7 @@ mod tests {
             .to_vec();
         let check = |der: &[u8]| {
             let text = pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", der));
-            check_signature(&serde_json::json!({"spec": {"request": STANDARD.encode(text)}}))
+            check_signature(&kontiki_tree::json!({"spec": {"request": STANDARD.encode(text)}}))
         };
         assert_eq!(check(&der), Ok(()));
         *der.last_mut().unwrap() ^= 1;

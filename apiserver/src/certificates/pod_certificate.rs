@@ -7,9 +7,9 @@ use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::json::{int_at, str_at};
 use kontiki_registry::time;
 use kontiki_registry::validation::signer::MIN_CERTIFICATE_SECONDS;
+use kontiki_tree::Value;
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
 use ring::digest;
-use serde_json::Value;
 use x509_parser::oid_registry::{
     OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521, OID_SIG_ECDSA_WITH_SHA256,
     OID_SIG_ECDSA_WITH_SHA384, OID_SIG_ECDSA_WITH_SHA512, OID_SIG_ED25519,

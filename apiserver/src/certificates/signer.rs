@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_registry::csr;
+use kontiki_tree::Value;
 use parking_lot::RwLock;
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -15,7 +16,6 @@ use rcgen::{
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use serde_json::Value;
 use x509_parser::parse_x509_certificate;
 
 use super::pkcs10::ParsedCsr;

@@ -11,7 +11,7 @@ use kontiki_base::Revision;
 use kontiki_registry::admission::DefaultPlugin;
 use kontiki_registry::dynamic_admission::policy::{Binding, Policy};
 use kontiki_registry::dynamic_admission::webhook::Webhook;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::context::ControllerContext;
 use crate::admission::AdmissionChain;

@@ -14,7 +14,7 @@ use kontiki_registry::authz::User;
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 use kontiki_registry::json::{int_at, str_at};
 use kontiki_registry::selector::LabelSelector;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::context::ControllerContext;
 use crate::egress::Egress;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use kontiki_base::Code;
 use kontiki_registry::json::str_at;
+use kontiki_tree::{Value, json};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::context::ControllerContext;
 use super::reconcile_loop;

@@ -14,9 +14,9 @@ use kontiki_registry::admission::cluster_ip::DEFAULT_SERVICE_CIDR;
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json;
 use kontiki_registry::write_preconditions::WriteVerb;
+use kontiki_tree::{Value, json};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::context::ControllerContext;

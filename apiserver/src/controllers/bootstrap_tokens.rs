@@ -7,8 +7,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kontiki_base::{Code, Revision};
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json::{ensure_map, str_at};
+use kontiki_tree::Value;
 use ring::hmac;
-use serde_json::Value;
 
 use super::context::ControllerContext;
 use super::reconcile_loop;

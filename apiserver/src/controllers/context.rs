@@ -6,7 +6,7 @@ use kontiki_base::Code;
 use kontiki_base::env::Env;
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json::str_at;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::error::Result;
 use crate::request::options::server_write_options;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kontiki_registry::json;
 use kontiki_registry::strategy::crd::{is_established, storage_version};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::context::ControllerContext;
 use crate::error::Result;

@@ -13,7 +13,7 @@ use kontiki_registry::csr::{self, CSR_RESOURCE, GROUP};
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json::{ensure_list, list_at, set_at, str_at};
 use kontiki_registry::rbac;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::context::ControllerContext;
 use super::reconcile_loop;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_registry::json::str_at;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::context::ControllerContext;
 use crate::error::Result;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use kontiki_base::Code;
 use kontiki_registry::json::str_at;
 use kontiki_registry::validation::names::label_value;
+use kontiki_tree::{Value, json};
 use ring::digest::{Context, SHA256};
-use serde_json::{Value, json};
 
 use super::context::ControllerContext;
 use crate::error::Result;

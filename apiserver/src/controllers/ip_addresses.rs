@@ -15,7 +15,7 @@ use kontiki_registry::admission::allocation::Allocation;
 use kontiki_registry::admission::cluster_ip::{MANAGED_BY_ALLOCATOR, MANAGED_BY_LABEL};
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json::str_at;
-use serde_json::json;
+use kontiki_tree::json;
 
 use super::context::ControllerContext;
 use crate::error::Result;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_machinery::cidr::IpFamily;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 

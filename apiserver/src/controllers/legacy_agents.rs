@@ -5,7 +5,7 @@
 
 use kontiki_registry::json::str_at;
 use kontiki_registry::rbac::GROUP;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::error::Result;
 use crate::storage::{Storage, Target};

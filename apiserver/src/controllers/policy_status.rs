@@ -3,7 +3,7 @@
 
 use kontiki_registry::dynamic_admission::type_checking::type_checking_status;
 use kontiki_registry::json::{set_at, str_at};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::context::ControllerContext;
 use super::reconcile_loop;

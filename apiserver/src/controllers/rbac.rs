@@ -10,7 +10,7 @@ use kontiki_base::{Code, Revision};
 use kontiki_registry::json;
 use kontiki_registry::rbac::{self, Kind, Policy};
 use kontiki_registry::selector::LabelSelector;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::context::ControllerContext;
 use super::reconcile_loop;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kontiki_machinery::cidr::IpNet;
 use kontiki_registry::admission::cluster_ip::{self, MANAGED_BY_ALLOCATOR, MANAGED_BY_LABEL};
 use kontiki_registry::json::{list_at, set_at, str_at};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::context::ControllerContext;
 use crate::error::Result;

@@ -19,7 +19,7 @@ use kontiki_registry::status::Status;
 use kontiki_registry::strategy::crd::storage_version;
 use kontiki_registry::strategy::storage_migration::{GROUP, RESOURCE, has_condition};
 use kontiki_registry::time;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 

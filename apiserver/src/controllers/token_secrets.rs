@@ -13,7 +13,7 @@ use kontiki_base::{Code, Revision};
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json::{set_at, str_at};
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::context::ControllerContext;
 use crate::authn::TokenIssuer;

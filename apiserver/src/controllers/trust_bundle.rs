@@ -10,8 +10,8 @@ use kontiki_base::Code;
 use kontiki_registry::csr::GROUP;
 use kontiki_registry::json::str_at;
 use kontiki_registry::strategy::trust_bundle::RESOURCE;
+use kontiki_tree::{Value, json};
 use ring::digest::{SHA256, digest};
-use serde_json::{Value, json};
 
 use super::context::ControllerContext;
 use super::reconcile_loop;

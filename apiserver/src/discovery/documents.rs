@@ -7,7 +7,7 @@ use kontiki_registry::aggregation::{self, RemoteApi};
 use kontiki_registry::discovery;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::error::Result;
 use crate::extensions::Aggregator;

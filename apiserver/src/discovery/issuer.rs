@@ -4,7 +4,7 @@
 use axum::body::Body;
 use http::{HeaderValue, Method, Response, header};
 use kontiki_registry::status::Status;
-use serde_json::json;
+use kontiki_tree::json;
 
 use crate::authn::TokenIssuer;
 use crate::error::Result;
@@ -49,7 +49,7 @@ async fn serve_document(issuer: &TokenIssuer, path: &str) -> Result<Response<Bod
             "jwks_uri": format!("{}{JWKS_PATH}", name.trim_end_matches('/')),
             "response_types_supported": ["id_token"],
             "subject_types_supported": ["public"],
-            "id_token_signing_alg_values_supported": [issuer.signing_algorithm()],
+            "id_token_signing_alg_values_supported": [serde_json::json!(issuer.signing_algorithm())],
         });
         ("application/json", configuration)
     };

@@ -1,7 +1,7 @@
 //! The Kubernetes version that the server reports.
 
 use kontiki_base::build_info::BuildInfo;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 /// The Kubernetes version that clients and dashboards compare, with Kontiki's version as build
 /// metadata.

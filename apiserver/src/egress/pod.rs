@@ -8,7 +8,7 @@ use hyper_util::rt::TokioIo;
 use kontiki_base::Code;
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::error::ConnectionError;
 use super::node_agent::{self, AgentConnection};

@@ -10,11 +10,11 @@ use std::time::Duration;
 use kontiki_base::limits;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dial::{DialOptions, Proxy};
+use kontiki_tree::Value;
 use reqwest::Method;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use serde_json::Value;
 use tokio::sync::watch;
 
 use super::error::{RemoteError, root_cause};

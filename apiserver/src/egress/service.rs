@@ -6,7 +6,7 @@ use std::time::Duration;
 use kontiki_base::{Code, Revision};
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 use tokio::net::TcpStream;
 
 use super::error::ConnectionError;
@@ -258,7 +258,7 @@ fn ready_endpoints(slice: &Value, name: &str) -> Vec<Endpoint> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

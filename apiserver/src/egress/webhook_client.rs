@@ -14,7 +14,7 @@ use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
 use kontiki_base::limits;
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
-use serde_json::Value;
+use kontiki_tree::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 

@@ -121,7 +121,7 @@ fn clean_path(path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use kontiki_tree::{Value, json};
 
     use super::*;
 

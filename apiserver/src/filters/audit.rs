@@ -15,9 +15,9 @@ use kontiki_base::limits;
 use kontiki_registry::audit::{Level, RequestAuditConfig, Stage};
 use kontiki_registry::authz::User;
 use kontiki_registry::{json, time};
+use kontiki_tree::{ToValue as _, Value, json};
 use kontiki_typed::service::Verb;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 
 use crate::audit::backend::{AuditBackend, QueuedEvent};
 use crate::audit::context::{AUDIT_CONTEXT, AuditContext, Findings};
@@ -399,9 +399,14 @@ impl RequestRecord {
                 continue;
             };
             let mut event = self.base_event.clone();
-            (event["level"], event["verb"]) = (json!(config.level), json!(attrs.verb));
-            (event["stage"], event["stageTimestamp"]) =
-                (json!(stage), json!(format_now(&*self.env)));
+            (event["level"], event["verb"]) = (
+                serde_json::json!(config.level).to_value(),
+                json!(attrs.verb),
+            );
+            (event["stage"], event["stageTimestamp"]) = (
+                serde_json::json!(stage).to_value(),
+                json!(format_now(&*self.env)),
+            );
             if !attrs.options.is_empty() {
                 let path = json::str_at(&event, &["requestURI"]);
                 event["requestURI"] = json!(format!("{path}?{}", attrs.options));

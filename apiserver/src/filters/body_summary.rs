@@ -5,7 +5,7 @@ use http::Request;
 use kontiki_base::object::Gvk;
 use kontiki_registry::json::{list_at, str_at};
 use kontiki_registry::protobuf;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::memory::STREAM_WINDOW_BYTES;
 use crate::error::Result;

@@ -12,7 +12,6 @@ use kontiki_experiment::lease::{Call, LEASES_PATH, resource_name};
 use kontiki_registry::authz::User;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::status::Status;
-use serde_json::json;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::body_summary::BodySummary;
@@ -60,7 +59,11 @@ pub(super) async fn serve_lease(
         Method::DELETE => leases.delete(id),
         _ => return Err(Status::method_not_allowed()),
     };
-    Ok(respond(200, "application/json", json!(status).to_string()))
+    Ok(respond(
+        200,
+        "application/json",
+        serde_json::json!(status).to_string(),
+    ))
 }
 
 /// Describes a request, unless it is not for a resource. A transaction counts as its first write.

@@ -9,8 +9,8 @@ use kontiki_proto::api;
 use kontiki_registry::json::{self, list_at, str_at};
 use kontiki_registry::patch::PatchType;
 use kontiki_registry::status::Status;
+use kontiki_tree::{Value, json};
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 

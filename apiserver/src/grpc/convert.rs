@@ -13,7 +13,7 @@ use kontiki_registry::resource_table::version_rank;
 use kontiki_registry::resource_type::{ResourceType, Subresource};
 use kontiki_registry::selector::{FieldSelector, LabelSelector};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::error::Result;
 use crate::memory::{self, estimate};
@@ -244,7 +244,7 @@ pub(super) fn require_revision(
         "" | "0" => json::set_at(
             object,
             &["metadata", "resourceVersion"],
-            Value::String(revision),
+            Value::String(revision.into()),
         ),
         given if given == revision => {}
         given => warnings.push(format!(
@@ -301,12 +301,12 @@ pub(super) fn base_delete_options(
     grace_period_seconds: Option<i64>,
     policy: &str,
 ) -> Result<DeleteOptions> {
-    let mut body = serde_json::json!({});
+    let mut body = kontiki_tree::json!({});
     if let Some(seconds) = grace_period_seconds {
-        body["gracePeriodSeconds"] = serde_json::json!(seconds);
+        body["gracePeriodSeconds"] = kontiki_tree::json!(seconds);
     }
     if !policy.is_empty() {
-        body["propagationPolicy"] = serde_json::json!(policy);
+        body["propagationPolicy"] = kontiki_tree::json!(policy);
     }
     DeleteOptions::from_body(&body)
 }

@@ -9,7 +9,7 @@ use kontiki_proto::api;
 use kontiki_proto::api::discovery_server::Discovery;
 use kontiki_registry::discovery::AGGREGATED_CONTENT_TYPE;
 use kontiki_registry::json::{list_at, str_at};
-use serde_json::Value;
+use kontiki_tree::Value;
 use tonic::Request;
 
 use super::context::{CallContext, TonicResult};

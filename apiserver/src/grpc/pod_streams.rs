@@ -10,7 +10,7 @@ use kontiki_proto::api::command_response::Event;
 use kontiki_proto::api::streams_server::Streams;
 use kontiki_registry::json::{list_at, str_at};
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 use tonic::{Request, Streaming};
 
 use super::context::{CallContext, TonicResult};

@@ -8,12 +8,12 @@ use kontiki_registry::before_write::{self, CreateContext};
 use kontiki_registry::decode::{self, FieldValidation};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::status::Status;
+use kontiki_tree::{Value, json};
 use kontiki_typed::files;
 use kontiki_typed::print::ProtoText;
 use kontiki_typed::service::Services;
 use prost_reflect::DescriptorPool;
 use prost_types::FileDescriptorProto;
-use serde_json::{Value, json};
 
 use crate::extensions::crd::resource_types::served_types;
 use crate::request::user::server_user;

@@ -15,8 +15,8 @@ use kontiki_proto::api;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::{list_at, str_at};
 use kontiki_registry::status::{Cause, Details, Status};
+use kontiki_tree::Value;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
 
 use super::context::CallContext;
 use crate::authz::AccessDetails;
@@ -173,7 +173,7 @@ impl RestBridge {
             return Ok(body);
         }
         let body = read(body).await?;
-        let text = || serde_json::json!({"message": String::from_utf8_lossy(&body).trim()});
+        let text = || kontiki_tree::json!({"message": String::from_utf8_lossy(&body).trim()});
         let status = serde_json::from_slice(&body).unwrap_or_else(|_| text());
         Err(parse_status(parts.status.as_u16(), &status))
     }

@@ -2,8 +2,8 @@
 
 use kontiki_proto::api;
 use kontiki_registry::authz::User;
+use kontiki_tree::{Map, json};
 use kontiki_typed::partial;
-use serde_json::{Map, Value, json};
 
 use super::convert;
 use super::state::{GrpcApi, authz_target};
@@ -45,7 +45,7 @@ impl GrpcApi {
         if self.authorizer.allows(user, "get", target).await {
             return convert::from_write_result(result);
         }
-        let mut metadata: Map<String, Value> = ["name", "namespace", "uid", "resourceVersion"]
+        let mut metadata: Map = ["name", "namespace", "uid", "resourceVersion"]
             .into_iter()
             .filter_map(|key| Some((key.to_owned(), object["metadata"].get(key)?.clone())))
             .collect();

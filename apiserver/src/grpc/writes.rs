@@ -12,8 +12,8 @@ use kontiki_registry::resource_type::{ResourceType, Subresource};
 use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::WriteVerb;
 use kontiki_registry::{gaps, json, warnings};
+use kontiki_tree::Value;
 use kontiki_typed::codec::Codec;
-use serde_json::Value;
 
 use super::context::{CallContext, trace_object_ref, trace_target};
 use super::convert::{self, FULL_OBJECT_SUBRESOURCES};

@@ -95,7 +95,7 @@ fn members(json: &[u8]) -> Option<BTreeMap<&str, &str>> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use kontiki_tree::{Value, json};
 
     use super::*;
 

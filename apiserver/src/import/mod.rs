@@ -17,7 +17,7 @@ use kontiki_registry::json::str_at;
 use kontiki_registry::protobuf::is_enveloped;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use self::versions::DecodeResult;
 use crate::authn::service_account::imported_keys::ImportedKey;

@@ -5,8 +5,8 @@ use kontiki_base::object::Gvk;
 use kontiki_registry::json::{at_mut, list_mut};
 use kontiki_registry::protobuf::{DecodeError, MAGIC, decode_message};
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_tree::{Value, json};
 use prost::Message;
-use serde_json::{Value, json};
 
 use super::versions::{DecodeResult, UnsupportedVersion, is_convertible};
 

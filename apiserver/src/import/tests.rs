@@ -2,7 +2,7 @@
 
 use kontiki_base::object::Gvk;
 use kontiki_registry::protobuf::encode_message;
-use serde_json::json;
+use kontiki_tree::json;
 
 use super::*;
 

@@ -4,7 +4,7 @@
 use kontiki_registry::json::{at_mut, is_semantically_empty, list_mut, remove_at, set_at, str_at};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::strategy::conversion::hpa_to_v2;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 /// A decoded object, or why a stored value is not a usable object.
 pub(super) type DecodeResult = Result<Value, Box<dyn std::error::Error>>;

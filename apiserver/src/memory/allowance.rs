@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use kontiki_base::Code;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
+use kontiki_tree::Value;
 use parking_lot::RwLock;
-use serde_json::Value;
 
 use super::estimate;
 use crate::error::Result;

@@ -2,7 +2,8 @@
 
 use kontiki_base::{limits, yaml};
 use kontiki_proto::wire::fields;
-use serde_json::Value;
+use kontiki_registry::json::after_string;
+use kontiki_tree::Value;
 
 /// A map is a B-tree. Each node has this size and up to 11 entries, and a split leaves it 6.
 const NODE_BYTES: usize = 640;
@@ -46,6 +47,7 @@ fn of_nested_value(value: &Value, depth: usize) -> usize {
             });
             container(false, items.len(), depth) + sizes.sum::<usize>()
         }
+        Value::Object(map) if let Some(json) = map.as_unparsed() => of_json(json.as_bytes()),
         Value::Object(map) => {
             let sizes = map
                 .iter()
@@ -86,16 +88,6 @@ pub(crate) fn of_json(json: &[u8]) -> usize {
 fn close(open: &mut Vec<(u8, usize)>) -> Option<usize> {
     let (separator, length) = open.pop()?;
     Some(container(separator == b':', length, open.len()))
-}
-
-fn after_string(mut rest: &[u8]) -> &[u8] {
-    while let Some(at) = memchr::memchr2(b'"', b'\\', rest) {
-        if rest[at] == b'"' {
-            return &rest[at + 1..];
-        }
-        rest = rest.get(at + 2..).unwrap_or_default();
-    }
-    &[]
 }
 
 /// Returns an upper bound for what parsing YAML needs.
@@ -157,7 +149,7 @@ pub(crate) fn of_any(body: &[u8]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kontiki_proto::memory::Demand;
 use kontiki_registry::status::Status;
 use kontiki_registry::structural::{PruneError, StructuralSchema};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::estimate;
 use super::meter::{Meter, Reservation};

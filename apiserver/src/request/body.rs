@@ -11,7 +11,7 @@ use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::json::{self, Parsed};
 use kontiki_registry::schema::yaml;
 use kontiki_registry::status::Status;
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Value};
 
 use super::duplicate_keys;
 use super::negotiate::MediaType;
@@ -197,7 +197,7 @@ pub(crate) async fn decode_as_kind(
         }
         // Clients send evictions and bindings with different API versions but the same fields.
         if value["kind"].as_str() == Some(gvk.kind.as_str()) {
-            value["apiVersion"] = Value::String(gvk.api_version());
+            value["apiVersion"] = Value::String(gvk.api_version().into());
         }
         let decoded = decode::decode_as(gvk, value, &duplicates, validation)?;
         warnings.extend(decoded.warnings);

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_proto::{api, typed};
+use kontiki_tree::Value;
 use kontiki_typed::codec::{Codec, Identity, Presence};
 use kontiki_typed::service::{Method, Service, Services, Verb};
 use prost::{DecodeError, Message as _};
-use serde_json::Value;
 
 use crate::error::Result;
 

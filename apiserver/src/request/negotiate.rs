@@ -124,10 +124,16 @@ fn parse_view(clause: &AcceptClause<'_>) -> Option<View> {
     }
 }
 
-/// Chooses the response format from an `Accept` header. Full objects are stored as JSON, so they
-/// are sent as protobuf only to clients that accept nothing else. Metadata has to be encoded either
-/// way, and follows the client's preference.
-pub(crate) fn response_format(header: &str) -> Result<ResponseFormat> {
+/// Whether a resource has a protobuf message. Custom resources do not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protobuf {
+    Available,
+    /// Only the metadata of its objects can be sent as protobuf, and a `Status`.
+    Unavailable,
+}
+
+/// Chooses the first format in an `Accept` header that the resource has.
+pub(crate) fn response_format(header: &str, messages: Protobuf) -> Result<ResponseFormat> {
     if header.trim().is_empty() {
         return Ok(ResponseFormat::default());
     }
@@ -147,7 +153,9 @@ pub(crate) fn response_format(header: &str) -> Result<ResponseFormat> {
             pretty: matches!(clause.param("pretty"), "1" | "true"),
         };
         match (media, view) {
-            (MediaType::Protobuf, View::Full) => protobuf = protobuf.or(Some(candidate)),
+            (MediaType::Protobuf, View::Full) if messages == Protobuf::Unavailable => {
+                protobuf = protobuf.or(Some(candidate));
+            }
             (MediaType::Protobuf, View::Table(_)) => {}
             _ => return Ok(candidate),
         }
@@ -227,7 +235,7 @@ mod tests {
     #[test]
     fn first_acceptable_clause_wins() {
         let negotiated = |h: &str| {
-            response_format(h)
+            response_format(h, Protobuf::Available)
                 .map(|f| (f.media, f.view))
                 .map_err(|s| s.http_code)
         };
@@ -245,9 +253,11 @@ mod tests {
             negotiated("application/json;as=Nope;v=v1;g=meta.k8s.io"),
             Err(406)
         );
+        let client_go = "application/vnd.kubernetes.protobuf,application/json";
+        assert_eq!(negotiated(client_go), Ok((MediaType::Protobuf, View::Full)));
         assert_eq!(
-            negotiated("application/vnd.kubernetes.protobuf,application/json"),
-            Ok((MediaType::Json, View::Full))
+            response_format(client_go, Protobuf::Unavailable).unwrap(),
+            ResponseFormat::default()
         );
         assert_eq!(
             negotiated("application/vnd.kubernetes.protobuf"),

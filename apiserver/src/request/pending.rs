@@ -47,7 +47,7 @@ impl PendingObjects {
     }
 
     /// Returns `None` if no earlier write concerns the object, and `Some(None)` if one deletes it.
-    pub(crate) fn get(&self, target: &Target) -> Option<Option<serde_json::Value>> {
+    pub(crate) fn get(&self, target: &Target) -> Option<Option<kontiki_tree::Value>> {
         if self.0.is_empty() {
             return None;
         }

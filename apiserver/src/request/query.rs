@@ -267,7 +267,7 @@ impl Query {
             errors.push(
                 Reason::TooLong,
                 &Path::new("fieldManager"),
-                serde_json::Value::Null,
+                kontiki_tree::Value::Null,
                 "may not be more than 128 bytes",
             );
         }

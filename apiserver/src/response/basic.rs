@@ -5,7 +5,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body::Body as _;
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::compress::{self, Compressible};
 use crate::error::Result;

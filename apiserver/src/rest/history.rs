@@ -9,8 +9,8 @@ use jiff::Timestamp;
 use kontiki_proto::api;
 use kontiki_registry::authz::User;
 use kontiki_registry::status::Status;
+use kontiki_tree::json;
 use serde::Serialize;
-use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::request::RestRequest;
@@ -134,7 +134,7 @@ impl<'a> ChangeJson<'a> {
 struct ChangeList<'a> {
     kind: &'static str,
     api_version: &'static str,
-    metadata: serde_json::Value,
+    metadata: kontiki_tree::Value,
     now: String,
     complete_since: String,
     routine_since: String,

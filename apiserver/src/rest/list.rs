@@ -13,7 +13,7 @@ use http::Response;
 use kontiki_registry::printers::{IncludeObject, RowPrinter};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::protobuf::ProtobufList;
 use super::render::{RenderOptions, to_partial_metadata, to_table, view_mismatch_error};
@@ -233,7 +233,7 @@ impl ListEncoder {
                 })
             }
         };
-        document["items"] = Value::Array(items);
+        document["items"] = Value::Array(items.into());
         document
     }
 

@@ -9,7 +9,7 @@ use kontiki_registry::protobuf;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::messages::{MessageId, MessageTable};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::error::Result;
 use crate::memory::objects::BYTE_COPIES;

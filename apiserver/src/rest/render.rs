@@ -24,8 +24,8 @@ use kontiki_registry::printers::IncludeObject;
 use kontiki_registry::protobuf;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use serde_json::Value;
-use serde_json::json;
+use kontiki_tree::Value;
+use kontiki_tree::json;
 use std::sync::Arc;
 
 /// Parses the `includeObject` query parameter, which selects the part of an object that a table row

@@ -11,13 +11,13 @@ use kontiki_registry::authz::User;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use kontiki_registry::{gaps, warnings};
+use kontiki_tree::Value;
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use super::api::RestApi;
 use super::render::{self, RenderOptions};
 use crate::error::Result;
-use crate::request::negotiate::{self, MediaType, ResponseFormat};
+use crate::request::negotiate::{self, MediaType, Protobuf, ResponseFormat};
 use crate::request::options::{WarningRecorder, WriteOptions};
 use crate::request::path::ResourcePath;
 use crate::request::query::Query;
@@ -109,7 +109,11 @@ impl RestRequest {
 
     /// Negotiates the response format.
     pub(crate) fn response_format(&self) -> Result<ResponseFormat> {
-        let mut format = negotiate::response_format(self.header("accept"))?;
+        let messages = match self.resource_type.custom_schema {
+            Some(_) => Protobuf::Unavailable,
+            None => Protobuf::Available,
+        };
+        let mut format = negotiate::response_format(self.header("accept"), messages)?;
         let user_agent = self.header("user-agent");
         let is_interactive = ["curl", "Wget", "Mozilla/5.0"]
             .iter()

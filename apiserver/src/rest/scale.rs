@@ -5,7 +5,7 @@ use http::Response;
 use kontiki_registry::patch::PatchType;
 use kontiki_registry::resource_type::Subresource;
 use kontiki_registry::write_preconditions::WriteVerb;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::request::RestRequest;
 use super::write::{check_patch_options, read_object};

@@ -9,7 +9,7 @@ use kontiki_base::{Code, Revision};
 use kontiki_registry::protobuf;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::protobuf::MessageEncoder;
 use super::render::{RenderOptions, to_partial_metadata, to_table};

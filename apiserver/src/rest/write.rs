@@ -9,7 +9,7 @@ use kontiki_registry::resource_type::Subresource;
 use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::WriteVerb;
 use kontiki_registry::{delete as deletion, status};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::request::RestRequest;
 use crate::admission::object_checks::check_namespace;

@@ -7,8 +7,8 @@ use http::{HeaderMap, Method, Response, header};
 use kontiki_base::metrics::Format;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::status::Status;
+use kontiki_tree::{Value, json};
 use prometheus_client::encoding::text::encode_eof;
-use serde_json::{Value, json};
 
 use super::config::ExtraMetrics;
 use super::health::checks::Health;

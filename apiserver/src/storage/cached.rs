@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kontiki_base::Code;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::cache::change::CachedObject;
 use super::cache::resource::ResourceCache;

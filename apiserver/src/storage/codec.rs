@@ -4,11 +4,16 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kontiki_base::Revision;
 use kontiki_base::object::Gvk;
-use serde::ser::{Serialize, SerializeMap as _, Serializer};
-use serde_json::{Map, Value};
+use kontiki_registry::json::after_string;
+use kontiki_registry::partial_json::Fields;
+use kontiki_tree::{Map, Text, Value, write_string};
+use serde::ser::{Serialize, Serializer};
 
 /// Bytes that `resourceVersion` adds to an object, not counting its digits.
 const RESOURCE_VERSION_OVERHEAD: usize = "\"resourceVersion\":\"\",".len();
+
+/// Initial size of the buffer into which an object is printed.
+const TYPICAL_OBJECT_BYTES: usize = 4096;
 
 /// Offset and length of the digits of `resourceVersion` in a serialized object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,10 +33,10 @@ pub(crate) fn encode(object: &mut Value) -> Bytes {
 
 /// Serializes a value to JSON, with its fields in Kubernetes' order.
 pub(crate) fn to_bytes(value: &Value) -> Bytes {
-    // Serializing a `Value` to memory cannot fail, because its keys are strings.
-    serde_json::to_vec(&Ordered::new(value))
-        .map(Bytes::from)
-        .unwrap_or_default()
+    let mut json = Vec::with_capacity(TYPICAL_OBJECT_BYTES);
+    Ordered::new(value).write_json(&mut json);
+    json.shrink_to_fit();
+    json.into()
 }
 
 /// Serializes an object's fields in the order that users and their tests expect from Kubernetes:
@@ -39,7 +44,8 @@ pub(crate) fn to_bytes(value: &Value) -> Bytes {
 /// way.
 pub(crate) struct Ordered<'a> {
     value: &'a Value,
-    /// Field names in output order. The empty name marks the position of all other fields.
+    /// Field names in output order. The empty name marks the position of all other fields. Without
+    /// any names, the value is printed as it is.
     order: &'static [&'static str],
 }
 
@@ -79,41 +85,79 @@ impl<'a> Ordered<'a> {
             order: OBJECT_FIELD_ORDER,
         }
     }
+
+    /// Returns the members of an object in output order, or `None` if the value needs no ordering.
+    fn members(&self) -> Option<Vec<(&'a Text, Self)>> {
+        let map = self.value.as_object().filter(|_| !self.order.is_empty())?;
+        let position = |name: &str| self.order.iter().position(|field| *field == name);
+        let default_position = position("");
+        let member = |(name, value): (&'a Text, &'a Value)| {
+            let order = match name.as_str() {
+                "items" if value.is_array() => OBJECT_FIELD_ORDER,
+                "metadata" if value.is_object() => METADATA_FIELD_ORDER,
+                "details" if value.is_object() => DETAILS_FIELD_ORDER,
+                _ => &[],
+            };
+            (name, Self { value, order })
+        };
+        let mut members: Vec<_> = map.iter().map(member).collect();
+        members.sort_by_cached_key(|(name, _)| position(name).or(default_position));
+        Some(members)
+    }
+
+    /// Returns the objects of a list, or `None` for any other value.
+    fn items(&self) -> Option<impl Iterator<Item = Self>> {
+        let items = self.value.as_array().filter(|_| !self.order.is_empty())?;
+        Some(items.iter().map(|value| Self {
+            value,
+            order: if value.is_object() {
+                OBJECT_FIELD_ORDER
+            } else {
+                &[]
+            },
+        }))
+    }
+
+    fn write_json(&self, out: &mut Vec<u8>) {
+        if let Some(members) = self.members() {
+            write_separated(*b"{}", members, out, |(name, value), out| {
+                write_string(name, out);
+                out.push(b':');
+                value.write_json(out);
+            });
+        } else if let Some(items) = self.items() {
+            write_separated(*b"[]", items, out, |item, out| item.write_json(out));
+        } else {
+            self.value.write_json(out);
+        }
+    }
+}
+
+fn write_separated<T>(
+    [open, close]: [u8; 2],
+    items: impl IntoIterator<Item = T>,
+    out: &mut Vec<u8>,
+    write: impl Fn(T, &mut Vec<u8>),
+) {
+    out.push(open);
+    for (index, item) in items.into_iter().enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        write(item, out);
+    }
+    out.push(close);
 }
 
 impl Serialize for Ordered<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Value::Object(members) = self.value else {
-            return self.value.serialize(serializer);
-        };
-        let position = |name: &str| self.order.iter().position(|field| *field == name);
-        let default_position = position("");
-        let mut members: Vec<(&String, &Value)> = members.iter().collect();
-        members.sort_by_key(|(name, _)| position(name).or(default_position));
-        let mut map = serializer.serialize_map(Some(members.len()))?;
-        for (name, value) in members {
-            match (name.as_str(), value) {
-                ("items", Value::Array(items)) => {
-                    map.serialize_entry(name, &items.iter().map(Ordered::new).collect::<Vec<_>>())?
-                }
-                ("metadata", _) => map.serialize_entry(
-                    name,
-                    &Ordered {
-                        value,
-                        order: METADATA_FIELD_ORDER,
-                    },
-                )?,
-                ("details", _) => map.serialize_entry(
-                    name,
-                    &Ordered {
-                        value,
-                        order: DETAILS_FIELD_ORDER,
-                    },
-                )?,
-                _ => map.serialize_entry(name, value)?,
-            }
+        if let Some(members) = self.members() {
+            serializer.collect_map(members)
+        } else if let Some(items) = self.items() {
+            serializer.collect_seq(items)
+        } else {
+            self.value.serialize(serializer)
         }
-        map.end()
     }
 }
 
@@ -132,14 +176,14 @@ pub(crate) fn set_resource_version(object: &mut Value, revision: Revision) {
     if let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         meta.insert(
             "resourceVersion".into(),
-            Value::String(revision.to_resource_version()),
+            Value::String(revision.to_resource_version().into()),
         );
     }
 }
 
 /// Decodes a stored object and sets its `resourceVersion`.
 pub(crate) fn decode(stored: &[u8], revision: Revision) -> Result<Value, serde_json::Error> {
-    let mut object: Value = serde_json::from_slice(stored)?;
+    let mut object = Fields::STORED_OBJECT.parse(stored)?;
     set_resource_version(&mut object, revision);
     Ok(object)
 }
@@ -267,14 +311,9 @@ fn skip_whitespace(json: &[u8], at: usize) -> usize {
 
 /// Returns the offset after the string that starts at `at`.
 fn skip_string(json: &[u8], at: usize) -> Option<usize> {
-    let mut at = at + 1;
-    loop {
-        match json.get(at)? {
-            b'\\' => at += 2,
-            b'"' => return Some(at + 1),
-            _ => at += 1,
-        }
-    }
+    // Valid JSON goes on after a string.
+    let rest = after_string(json.get(at + 1..)?);
+    (!rest.is_empty()).then_some(json.len() - rest.len())
 }
 
 /// Returns the offset after the value that starts at `at`.
@@ -304,7 +343,7 @@ fn skip_value(json: &[u8], at: usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 
@@ -313,6 +352,13 @@ mod tests {
         let span = splice_resource_version(&mut out, stored, Revision::new(revision))?;
         assert!(out.len() <= max_spliced_len(stored, Revision::new(revision)));
         Some((out.freeze(), span))
+    }
+
+    #[test]
+    fn only_objects_directly_in_items_are_reordered() {
+        let list = json!({"items": [{"a": 1, "kind": "k"}, [{"a": 1, "kind": "k"}]]});
+        let expected = r#"{"items":[{"kind":"k","a":1},[{"a":1,"kind":"k"}]]}"#;
+        assert_eq!(to_bytes(&list), expected);
     }
 
     #[test]

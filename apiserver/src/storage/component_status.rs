@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use kontiki_registry::status::Status;
-use serde_json::json;
+use kontiki_tree::json;
 
 use super::cache::change::CachedObject;
 use super::list::{ListPage, Selection};

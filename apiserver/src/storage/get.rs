@@ -6,7 +6,7 @@ use kontiki_base::kv::{Consistency, KeyValue, Kv, RangeReq};
 use kontiki_base::{Code, KeyRange, Revision};
 use kontiki_proto::memory::SMALL_BYTES;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::cache::change::CachedObject;
 use super::codec;

@@ -12,7 +12,7 @@ use kontiki_base::{Code, KeyRange, Revision, limits, mutant};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::selector::{FieldSelector, LabelSelector};
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::cache::change::CachedObject;
 use super::cache::index::IndexValue;

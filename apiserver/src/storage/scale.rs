@@ -5,7 +5,7 @@ use kontiki_registry::json;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::selector::format_object;
 use kontiki_registry::status::Status;
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::store::Storage;
 use crate::error::Result;

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::cache::change::{CachedObject, Change, EventType};
 use super::codec;
@@ -66,7 +66,7 @@ pub(crate) fn is_object_served_as_stored(
 }
 
 fn with_api_version(mut value: Value, api_version: String) -> Value {
-    value["apiVersion"] = Value::String(api_version);
+    value["apiVersion"] = Value::String(api_version.into());
     value
 }
 

@@ -1,13 +1,14 @@
 //! The `pods/binding` subresource: assigns a pod to a node, which can happen only once.
 
 use kontiki_base::{Code, mutant};
+use kontiki_registry::accessor::core_v1::{Binding, Pod};
 use kontiki_registry::authz::User;
 use kontiki_registry::field::{Errors, Path};
-use kontiki_registry::json;
 use kontiki_registry::status::{Details, Status};
 use kontiki_registry::validation::field_value::FieldValue;
 use kontiki_registry::validation::names;
-use serde_json::{Value, json};
+use kontiki_registry::{field, json};
+use kontiki_tree::{Value, json};
 
 use super::state::Subresources;
 use crate::error::Result;
@@ -47,14 +48,14 @@ impl Subresources {
 }
 
 fn validate(pod: &str, binding: &Value) -> Result<()> {
-    let binding_name = binding["metadata"]["name"].as_str().unwrap_or_default();
+    let binding_name = field!(Binding.metadata.name).get(binding);
     if !binding_name.is_empty() && binding_name != pod {
         return Err(Status::bad_request(
             "name in URL does not match name in Binding object",
         ));
     }
     let mut errors = Errors::default();
-    let kind = binding["target"]["kind"].as_str().unwrap_or_default();
+    let kind = field!(Binding.target.kind).get(binding);
     if !matches!(kind, "" | "Node") {
         errors.unsupported(&Path::new("target.kind"), kind, &["Node", "<empty>"]);
     }
@@ -68,7 +69,7 @@ fn validate(pod: &str, binding: &Value) -> Result<()> {
 }
 
 fn assign_node(live: &Value, binding: &Value, now: &str) -> Result<Value> {
-    let name = live["metadata"]["name"].as_str().unwrap_or_default();
+    let name = field!(Pod.metadata.name).get(live);
     let conflict = |reason: String| {
         let message = format!("Operation cannot be fulfilled on pods/binding {name:?}: {reason}");
         Err(Status::new(Code::Conflict, message).with_details(Details {
@@ -77,20 +78,17 @@ fn assign_node(live: &Value, binding: &Value, now: &str) -> Result<Value> {
             ..Details::default()
         }))
     };
-    if live["metadata"]["deletionTimestamp"].is_string() {
+    if !field!(Pod.metadata.deletionTimestamp).get(live).is_empty() {
         return conflict(format!(
             "pod {name} is being deleted, cannot be assigned to a host"
         ));
     }
-    let node = live["spec"]["nodeName"].as_str().unwrap_or_default();
+    let node = field!(Pod.spec.nodeName).get(live);
     // Mutant M39: a pod that already has a node can be bound to another one.
     if mutant!("M39", !node.is_empty(), false) {
         return conflict(format!("pod {name} is already assigned to node {node:?}"));
     }
-    if live["spec"]["schedulingGates"]
-        .as_array()
-        .is_some_and(|g| !g.is_empty())
-    {
+    if !field!(Pod.spec.schedulingGates).get(live).is_empty() {
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
     let mut new = live.clone();
@@ -107,12 +105,8 @@ fn assign_node(live: &Value, binding: &Value, now: &str) -> Result<Value> {
             json::set_at(&mut new, &["metadata", field, key], value.clone());
         }
     }
-    json::set_at(
-        &mut new,
-        &["spec", "nodeName"],
-        binding["target"]["name"].clone(),
-    );
-    json::remove_at(&mut new, &["status", "nominatedNodeName"]);
+    field!(Pod.spec.nodeName).set(&mut new, field!(Binding.target.name).get(binding));
+    field!(Pod.status.nominatedNodeName).remove(&mut new);
     set_condition(
         &mut new,
         json!({"type": "PodScheduled", "status": "True"}),

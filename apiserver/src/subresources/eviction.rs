@@ -7,7 +7,7 @@ use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json;
 use kontiki_registry::selector::LabelSelector;
 use kontiki_registry::status::{Cause, Details, Status};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::state::Subresources;
 use crate::admission::Admitted;

@@ -4,7 +4,7 @@ use kontiki_base::Code;
 use kontiki_registry::resource_type::Subresource;
 use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::WriteVerb;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::state::Subresources;
 use crate::error::Result;

@@ -5,7 +5,7 @@ use kontiki_base::Code;
 use kontiki_registry::authz::{Target as AuthzTarget, User};
 use kontiki_registry::json::{go_quote, list_at, str_at};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::state::Subresources;
 use crate::error::Result;

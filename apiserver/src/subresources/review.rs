@@ -8,7 +8,7 @@ use kontiki_registry::rbac::PolicyRule;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::selector::review::{field_text, label_text};
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::state::Subresources;
 use crate::authn::TokenError;
@@ -156,7 +156,7 @@ fn subject_user(spec: &Value) -> User {
         .as_object()
         .into_iter()
         .flatten()
-        .map(|(key, values)| (key.clone(), strings(values)))
+        .map(|(key, values)| (key.to_string(), strings(values)))
         .collect();
     User {
         name: text("user"),

@@ -6,7 +6,7 @@ use kontiki_registry::patch::scale::{
 };
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::state::Subresources;
 use crate::error::Result;

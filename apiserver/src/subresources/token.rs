@@ -6,7 +6,7 @@ use kontiki_registry::authz::User;
 use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::json::{go_quote, str_at};
 use kontiki_registry::status::{Details, Status};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::state::Subresources;
 use crate::authn::service_account::claims::{Claims, KubernetesClaims, ObjectRef};

@@ -1,7 +1,7 @@
 //! Updates of the `status.conditions` list of an object.
 
 use kontiki_registry::json;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 /// Adds a condition or replaces the one of the same type. `lastTransitionTime` changes only if the
 /// status does.

@@ -5,8 +5,8 @@ use crate::error::ConfigError;
 use kontiki_base::problem::Problem;
 use kontiki_proto::dependency::DependencyHealth;
 use kontiki_proto::settings_file;
+use kontiki_tree::Value;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -124,7 +124,7 @@ pub(crate) fn from_document<T: DeserializeOwned>(
     if let Some(fields) = document.as_object_mut() {
         fields.retain(|name, _| !["apiVersion", "kind", "metadata"].contains(&name.as_str()));
     }
-    serde_path_to_error::deserialize(document).map_err(ConfigError::invalid)
+    serde_path_to_error::deserialize(&document).map_err(ConfigError::invalid)
 }
 
 #[cfg(test)]

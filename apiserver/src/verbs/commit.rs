@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kontiki_base::kv::{Compare, DeleteReq, KeyValue, KvError, Op, OpRes, PutReq, RangeReq, Txn};
 use kontiki_base::{Code, KeyRange, LeaseId, Revision, mutant};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::idempotency::{Effect, RECORD_TTL_SECONDS, Record};
 use super::state::Verbs;

@@ -3,11 +3,13 @@
 use std::slice;
 
 use kontiki_base::Revision;
+use kontiki_registry::accessor::Object;
 use kontiki_registry::authz::User;
 use kontiki_registry::before_write::MAX_GENERATE_NAME_ATTEMPTS;
+use kontiki_registry::field;
 use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::{self, WriteDecision, WriteVerb};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
 use super::retry::{MAX_WRITE_ATTEMPTS, contention_error};
@@ -39,8 +41,10 @@ impl Verbs {
         new: &NewObject,
         options: &WriteOptions,
     ) -> Result<WriteResult> {
-        let uses_generate_name = metadata_str(&new.body, "name").is_empty()
-            && !metadata_str(&new.body, "generateName").is_empty();
+        let uses_generate_name = field!(Object.metadata.name).get(&new.body).is_empty()
+            && !field!(Object.metadata.generateName)
+                .get(&new.body)
+                .is_empty();
         let _service_lock = self.lock_service_writes(&new.target.resource_type).await;
         let mut name_attempts = 0;
         for _ in 0..MAX_WRITE_ATTEMPTS {
@@ -148,12 +152,16 @@ impl Verbs {
             return Err(write_preconditions::rejection_status(
                 resource_type,
                 reason,
-                metadata_str(&new.body, "name"),
+                field!(Object.metadata.name).get(&new.body),
                 &new.body,
                 None,
             ));
         }
-        let target = Target::new(resource_type, namespace, metadata_str(&object, "name"));
+        let target = Target::new(
+            resource_type,
+            namespace,
+            field!(Object.metadata.name).get(&object),
+        );
         let value = self
             .converter
             .encode_for_storage(resource_type, &mut object)
@@ -180,9 +188,4 @@ impl Verbs {
             deleted: false,
         })
     }
-}
-
-/// Returns a string field of `metadata`, or an empty string if it is missing.
-pub(crate) fn metadata_str<'a>(object: &'a Value, field: &str) -> &'a str {
-    object["metadata"][field].as_str().unwrap_or_default()
 }

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use kontiki_base::{Code, Revision};
+use kontiki_registry::accessor::Object;
 use kontiki_registry::authz::User;
 use kontiki_registry::delete::{self, DeleteDecision, DeleteOptions};
+use kontiki_registry::field;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
-use super::create::metadata_str;
 use super::retry::{MAX_WRITE_ATTEMPTS, contention_error};
 use super::state::Verbs;
 use crate::admission::Admitted;
@@ -273,7 +274,7 @@ impl Verbs {
             return Ok(());
         };
         match self.storage.read_fresh(target).await?.value {
-            Some(live) if metadata_str(&live, "uid") == uid => Err(error),
+            Some(live) if field!(Object.metadata.uid).get(&live) == uid => Err(error),
             _ => Ok(()),
         }
     }

@@ -9,10 +9,10 @@ use kontiki_registry::decode::{self, FieldValidation};
 use kontiki_registry::patch::{self, ApplyError, FieldWriter, PatchError, PatchType};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::json::{self, Parsed};
-use kontiki_registry::schema::normalize_and_prune;
+use kontiki_registry::schema::normalize_changes;
 use kontiki_registry::status::{self, Cause, Details, Status};
 use kontiki_registry::write_preconditions::WriteVerb;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::state::Verbs;
 use super::update::UpdateFn;
@@ -93,8 +93,14 @@ impl Verbs {
             let object = apply().map_err(|e| patch_error_status(&e))?;
             // Only an error quotes the patched object, so the patch is applied again for that.
             let original = || apply().unwrap_or_default().to_string();
-            let decoded =
-                decode::decode_patched(&resource_type, object, original, &duplicates, validation)?;
+            let decoded = decode::decode_patched(
+                &resource_type,
+                live,
+                object,
+                original,
+                &duplicates,
+                validation,
+            )?;
             warning_recorder.set_decode_warnings(decoded.warnings);
             Ok(decoded.object)
         };
@@ -209,7 +215,8 @@ pub(crate) async fn build_apply_fn(
             patch::apply_as(live, &applied, &writer, force).map_err(apply_error_status)?;
         // Normalize the result like any other decoded body: drop empty values and turn quantities
         // into strings.
-        normalize_and_prune(&gvk, &mut object).map_err(|e| Status::bad_request(e.to_string()))?;
+        normalize_changes(&gvk, &mut object, live.unwrap_or(&Value::Null))
+            .map_err(|e| Status::bad_request(e.to_string()))?;
         Ok(object)
     };
     Ok(Box::new(change))

@@ -18,7 +18,7 @@ use kontiki_registry::admission::DefaultPlugin;
 use kontiki_registry::admission::quota::{self, Charge, ClaimContext};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::commit::{CommitOutcome, PreparedWrite, is_at_revision};
 use super::state::Verbs;

@@ -5,9 +5,10 @@
 use std::slice;
 
 use kontiki_base::{Code, Revision};
+use kontiki_registry::accessor::Object;
+use kontiki_registry::field;
 
 use super::commit::{CommitOutcome, PreparedWrite};
-use super::create::metadata_str;
 use super::retry::{MAX_WRITE_ATTEMPTS, contention_error};
 use super::state::Verbs;
 use crate::error::Result;
@@ -19,7 +20,11 @@ use crate::storage::versions::to_storage_version;
 
 /// Returns the write that marks the object, if `delete` both begins and ends a graceful deletion.
 fn mark_before(delete: &PreparedWrite, current: &LiveObject) -> Option<PreparedWrite> {
-    let is_terminating = |object| !metadata_str(object, "deletionTimestamp").is_empty();
+    let is_terminating = |object| {
+        !field!(Object.metadata.deletionTimestamp)
+            .get(object)
+            .is_empty()
+    };
     let is_first = is_terminating(&delete.object) && !is_terminating(current.value.as_ref()?);
     (delete.deleted && is_first).then(|| {
         let mut stored = to_storage_version(&delete.target.resource_type, delete.object.clone());
@@ -78,8 +83,11 @@ impl Verbs {
             let current = self
                 .decode_live(&delete.target.resource_type, state)
                 .await?;
-            let uid = current.value.as_ref().map(|live| metadata_str(live, "uid"));
-            if uid != Some(metadata_str(&delete.object, "uid")) {
+            let uid = current
+                .value
+                .as_ref()
+                .map(|live| field!(Object.metadata.uid).get(live));
+            if uid != Some(field!(Object.metadata.uid).get(&delete.object)) {
                 return Ok(revision);
             }
             revision = current.revision;

@@ -6,7 +6,7 @@
 use kontiki_base::kv::RangeReq;
 use kontiki_base::{Code, KeyRange, Revision};
 use kontiki_registry::status::Status;
-use serde_json::json;
+use kontiki_tree::json;
 
 use super::commit::WriteResult;
 use super::idempotency::{Effect, Record};

@@ -17,7 +17,7 @@ impl Verbs {
     pub(crate) async fn rewrite(
         &self,
         target: Target,
-        object: serde_json::Value,
+        object: kontiki_tree::Value,
         revision: Revision,
     ) -> Result<()> {
         let options = server_write_options();

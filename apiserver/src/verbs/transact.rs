@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kontiki_base::kv::KeyValue;
 use kontiki_base::{Code, Revision, Term, limits};
+use kontiki_registry::accessor::Object;
 use kontiki_registry::authz::User;
 use kontiki_registry::delete::DeleteOptions;
+use kontiki_registry::field;
 use kontiki_registry::status::Status;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
-use super::create::{NewObject, metadata_str};
+use super::create::NewObject;
 use super::retry::MAX_WRITE_ATTEMPTS;
 use super::state::Verbs;
 use super::update::{DerivedUpdate, Update};
@@ -46,7 +48,7 @@ impl WriteOp<'_> {
     fn attribute(&self, error: Status) -> Status {
         let target = self.target();
         let name = match self {
-            Self::Create(new) => metadata_str(&new.body, "name"),
+            Self::Create(new) => field!(Object.metadata.name).get(&new.body),
             _ => &target.name,
         };
         with_object_name(error, &target.resource_type.group_resource(), name)

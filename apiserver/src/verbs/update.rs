@@ -8,7 +8,7 @@ use kontiki_registry::authz::{self, User};
 use kontiki_registry::resource_type::Subresource;
 use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::{self, WriteDecision, WriteVerb};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
 use super::create::NewObject;

@@ -22,10 +22,10 @@ use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{self};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::{ResourceType, Verb};
+use kontiki_tree::{Value, json};
 use kontiki_typed::service::{Service, Services};
 use kontiki_wait::eventually;
 use prost::Message as _;
-use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config};
 use crate::grpc_operation::{EncodedCall, Operation, api_verb, stream_call};
@@ -735,7 +735,7 @@ async fn non_resource_paths(server: &Server) -> Vec<String> {
         "/no/such/path",
     ];
     let listed: Vec<String> =
-        serde_json::from_value(server.get("/").await.1["paths"].take()).unwrap();
+        kontiki_tree::from_value(server.get("/").await.1["paths"].take()).unwrap();
     EXTRA_PAGES
         .into_iter()
         .chain(unlisted)

@@ -1,7 +1,7 @@
 //! Built-in admission plugins: LimitRanger, PodSecurity, Priority and RuntimeClass.
 
 use http::Method;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::Server;
 

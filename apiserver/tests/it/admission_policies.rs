@@ -2,8 +2,8 @@
 //! checking.
 
 use http::Method;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::{BOB_TOKEN, Server};
 

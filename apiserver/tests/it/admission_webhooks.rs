@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use http::{Method, Response};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::{BOB_TOKEN, Server};
 use crate::mock_server::{MockServer, patch_response};

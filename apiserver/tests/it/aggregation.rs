@@ -8,8 +8,8 @@ use http::{Method, Request, Response};
 use kontiki_apiserver::ClientIdentity;
 use kontiki_base::kv::PutReq;
 use kontiki_mvcc::{Command, LocalKv};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::common::{self, ADMIN_TOKEN, BOB_TOKEN, Pki, Server};

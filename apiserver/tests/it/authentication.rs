@@ -11,10 +11,10 @@ use http::{Method, Request, Response};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use kontiki_apiserver::{OidcSettings, RemoteSettings, SecuritySettings, TokenWebhookSettings};
 use kontiki_mvcc::LocalKv;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use parking_lot::Mutex;
 use rcgen::KeyPair;
-use serde_json::{Value, json};
 
 use crate::common::Server;
 use crate::mock_server::{MockServer, json_response};

@@ -13,8 +13,8 @@ use kontiki_apiserver::{
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api;
 use kontiki_proto::api::resources_client::ResourcesClient;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::Server;
 use crate::helpers::{assert_rejected, core_resource};

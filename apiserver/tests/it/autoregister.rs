@@ -1,7 +1,7 @@
 //! The local APIServices of built-in groups and CRDs.
 
 use kontiki_registry::resource_table::Registry;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::aggregation::API_SERVICES;
 use crate::common::Server;

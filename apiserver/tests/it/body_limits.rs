@@ -2,7 +2,7 @@
 
 use http::Method;
 use kontiki_base::limits;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::Server;
 

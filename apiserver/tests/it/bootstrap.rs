@@ -2,8 +2,8 @@
 //! and waiting for a new namespace's default ServiceAccount.
 
 use kontiki_mvcc::LocalKv;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config};
 

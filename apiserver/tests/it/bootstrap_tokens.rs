@@ -1,7 +1,7 @@
 //! Bootstrap tokens: authentication, the signatures in `cluster-info`, and expiry.
 
 use http::Method;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::Server;
 

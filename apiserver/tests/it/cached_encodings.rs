@@ -8,8 +8,8 @@ use kontiki_base::object::Gvk;
 use kontiki_proto::api;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_registry::protobuf;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::{Server, rv};
 use crate::scale::{WIDGETS, start_with_widgets, widget};

@@ -1,8 +1,8 @@
 //! The user that a client certificate stands for.
 
 use http_body_util::BodyExt as _;
+use kontiki_tree::Value;
 use rcgen::{CertificateParams, DnType};
-use serde_json::Value;
 
 use crate::common::Server;
 

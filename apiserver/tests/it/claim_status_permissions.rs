@@ -1,7 +1,7 @@
 //! The parts of a ResourceClaim's status need permissions of their own.
 
 use http::Method;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::Server;
 use crate::helpers::assert_rejected;

@@ -16,12 +16,12 @@ use kontiki_base::kv::{
 use kontiki_base::{BoxFuture, LeaseId, Revision, Term, limits};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::env::SystemEnv;
+use kontiki_tree::Value;
 use kontiki_wait::in_time;
 use kontiki_wait::until_ok;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use serde_json::Value;
 use tokio::net::TcpStream;
 
 use crate::activity::Activity;
@@ -238,7 +238,7 @@ impl Server {
         (
             code,
             serde_json::from_slice(&bytes)
-                .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(&bytes).into_owned())),
+                .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into()),
         )
     }
 

@@ -20,11 +20,11 @@ use kontiki_base::{BoxFuture, limits};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::revocation::client_key_id;
+use kontiki_tree::json;
 use kontiki_wait::eventually;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use serde_json::json;
 use tokio::sync::Notify;
 
 use crate::common::{ADMIN_TOKEN, Pki, Server, config};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::Server;
 use crate::mock_server::{MockServer, json_response};
@@ -59,7 +59,7 @@ pub(crate) fn convert(request: &Request<Bytes>) -> Response<Bytes> {
 
 pub(crate) fn crd(backend: &MockServer, storage_version: &str) -> Value {
     let version = |name: &str, fields: &[&str]| {
-        let properties: serde_json::Map<String, Value> = fields
+        let properties: kontiki_tree::Map = fields
             .iter()
             .map(|f| ((*f).to_owned(), json!({"type": "string"})))
             .collect();

@@ -1,7 +1,7 @@
 //! The status of a CRD says which generation the CRD controller has processed.
 
+use kontiki_tree::json;
 use kontiki_wait::eventually;
-use serde_json::json;
 
 use crate::common::Server;
 

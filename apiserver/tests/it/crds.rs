@@ -4,7 +4,7 @@
 use http::Method;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::{Server, rv};
 

@@ -10,9 +10,9 @@ use http_body_util::BodyExt as _;
 use kontiki_apiserver::{SecurityConfig, SecuritySettings, SigningSettings};
 use kontiki_mvcc::LocalKv;
 use kontiki_registry::csr::{API_CLIENT_SIGNER, GROUP, KUBELET_CLIENT_SIGNER};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
-use serde_json::{Value, json};
 
 use crate::common::Server;
 

@@ -1,7 +1,7 @@
 //! A custom resource has exactly the `status` that its clients wrote, even an empty one.
 
+use kontiki_tree::json;
 use kontiki_wait::eventually;
-use serde_json::json;
 
 use crate::common::Server;
 

@@ -13,10 +13,10 @@ use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{self};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::{ResourceType, Subresource, Verb};
+use kontiki_tree::{Value, json};
 use kontiki_typed::service::{self, Services};
 use kontiki_wait::eventually;
 use prost::Message as _;
-use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use crate::common::Server;

@@ -14,8 +14,8 @@ use kontiki_apiserver::{
     SecuritySettings, TokenWebhookSettings,
 };
 use kontiki_mvcc::LocalKv;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::audit::audit_settings;

@@ -6,7 +6,7 @@ use std::io::Read as _;
 use bytes::Buf as _;
 use http::Method;
 use kontiki_registry::protobuf;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::Server;
 use crate::scale::{WIDGETS, start_with_widgets, widget};

@@ -16,8 +16,8 @@ use kontiki_proto::kms::key_management_service_server::{
 use kontiki_proto::kms::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, StatusRequest, StatusResponse,
 };
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
 
 use crate::common::Server;

@@ -5,8 +5,8 @@ use http::Method;
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api;
 use kontiki_proto::api::watches_client::WatchesClient;
+use kontiki_tree::{Value, json};
 use kontiki_wait::{eventually, in_time};
-use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config, rv};
 use crate::helpers::{SECRETS, assert_rejected, core_resource};

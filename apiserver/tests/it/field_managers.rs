@@ -1,7 +1,7 @@
 //! Tests of the field manager names of the built-in controllers.
 
 use http::Method;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::Server;
 

@@ -4,8 +4,8 @@
 use http::Method;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::common::{BOB_TOKEN, Server};

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use kontiki_base::env::{Env, MonoTime, Task, WallMs};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::env::SystemEnv;
-use serde_json::json;
+use kontiki_tree::json;
 
 use crate::common::{Pki, Server, config};
 

@@ -6,7 +6,7 @@ use kontiki_base::Term;
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
 use tonic_types::StatusExt as _;

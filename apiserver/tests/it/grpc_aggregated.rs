@@ -7,8 +7,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use http::{Request, Response};
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self, EventType};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
 

@@ -2,8 +2,8 @@
 //! transaction.
 
 use kontiki_mvcc::LocalKv;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::audit::{audit_settings, read_events};
 use crate::common::{BOB_TOKEN, Server};

@@ -9,8 +9,8 @@ use kontiki_apiserver::MemoryAllowance;
 use kontiki_proto::api;
 use kontiki_proto::api::discovery_client::DiscoveryClient;
 use kontiki_proto::api::watches_client::WatchesClient;
+use kontiki_tree::json;
 use kontiki_wait::eventually;
-use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::common::Server;

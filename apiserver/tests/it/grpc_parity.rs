@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use http::Method;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_tree::{Value, json};
 use kontiki_typed::codec::{Codec, Presence};
 use kontiki_typed::service::{self, Services, Verb};
-use serde_json::{Value, json};
 use tonic_types::StatusExt as _;
 
 use crate::common::Server;

@@ -19,10 +19,10 @@ use kontiki_proto::api;
 use kontiki_registry::json::{list_at, list_mut, remove_at, semantic_eq, str_at};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_tree::{Value, json};
 use kontiki_typed::codec::Presence;
 use kontiki_typed::service::{Method, Service, Services, Verb};
 use prost::Message as _;
-use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use crate::common::{Server, WatchReader, rv};

@@ -12,9 +12,9 @@ use http_body_util::BodyExt as _;
 use hyper::client::conn::http2::SendRequest;
 use kontiki_mvcc::LocalKv;
 use kontiki_registry::resource_table::Registry;
+use kontiki_tree::{Value, json};
 use kontiki_typed::service::{Method, Service, Services, Verb};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::audit::audit_settings;
 use crate::common::Server;

@@ -1,7 +1,7 @@
 //! Reading an object over gRPC and writing it back loses nothing, or is refused.
 
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::Server;
 use crate::helpers::SECRETS;

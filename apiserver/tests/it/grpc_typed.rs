@@ -8,9 +8,9 @@ use http::Method;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::{api, typed};
 use kontiki_registry::protobuf;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use prost::Message as _;
-use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::common::{BOB_TOKEN, Server, rv};

@@ -3,10 +3,10 @@
 
 use kontiki_registry::decode::{FieldValidation, decode};
 use kontiki_registry::resource_table::Registry;
+use kontiki_tree::{Value, json};
 use kontiki_typed::codec::Presence;
 use kontiki_typed::partial::check_is_complete;
 use kontiki_typed::service::{Services, Verb};
-use serde_json::{Value, json};
 
 use crate::common::Server;
 use crate::samples::Samples;
@@ -17,7 +17,7 @@ fn unusual_values() -> Vec<Value> {
         null, true, -1, 3_000_000_000_u64, u64::MAX, 1.5, 1e19, "", "?", "1e999", "9999-12-31T23:59:59-23:00",
         [], [null], [[1]], {}, {"a": null}, {"a": {"b": 1}},
     ]);
-    serde_json::from_value(values).unwrap()
+    kontiki_tree::from_value(values).unwrap()
 }
 
 /// Returns the JSON pointers of all values below `value`.

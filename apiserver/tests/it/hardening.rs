@@ -5,12 +5,12 @@ use std::sync::Arc;
 use http::Method;
 use kontiki_apiserver::SecuritySettings;
 use kontiki_mvcc::LocalKv;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use rustls::CipherSuite;
 use rustls::crypto::ring::{cipher_suite, default_provider};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use serde_json::{Value, json};
 
 use crate::common::Server;
 

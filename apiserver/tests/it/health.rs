@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kontiki_mvcc::LocalKv;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::common::{Pki, Server, config};
 

@@ -8,8 +8,8 @@ use kontiki_mvcc::LocalKv;
 use kontiki_proto::api;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dial::DialOptions;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config};
 use crate::mock_server::MockServer;

@@ -10,9 +10,9 @@ use kontiki_mvcc::{Command, LocalKv};
 use kontiki_proto::api;
 use kontiki_proto::api::history_client::HistoryClient;
 use kontiki_proto::api::list_changes_response::Item;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use kontiki_wait::let_time_pass;
-use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config};
 use crate::encryption::{aesgcm_provider, write_config};

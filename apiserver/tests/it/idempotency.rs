@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::join_all;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 use tonic::Code;
 
 use crate::common::{Pki, Server, config};

@@ -2,7 +2,7 @@
 
 use http::Method;
 use kontiki_proto::api;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::{BOB_TOKEN, Server};
 use crate::helpers::core_resource;

@@ -2,8 +2,8 @@
 
 use kontiki_base::kv::Kv as _;
 use kontiki_mvcc::LocalKv;
+use kontiki_tree::json;
 use kontiki_wait::eventually;
-use serde_json::json;
 
 use crate::common::{Pki, Server, config};
 

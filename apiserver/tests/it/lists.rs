@@ -2,7 +2,7 @@
 //! such as Table.
 
 use http::Method;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::{Server, rv};
 

@@ -14,10 +14,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kontiki_apiserver::ClientIdentity;
 use kontiki_mvcc::LocalKv;
+use kontiki_tree::json;
 use kontiki_wait::pace;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::common::{ADMIN_TOKEN, Pki, Server, config};

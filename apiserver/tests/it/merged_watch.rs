@@ -6,7 +6,7 @@ use std::time::Duration;
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::watches_client::WatchesClient;
 use kontiki_proto::api::{self, EventType};
-use serde_json::json;
+use kontiki_tree::json;
 use tonic::Streaming;
 
 use crate::common::{Pki, Server, config, rv};

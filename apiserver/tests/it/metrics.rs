@@ -6,8 +6,8 @@ use std::time::Duration;
 use http::Method;
 use kontiki_apiserver::StaticToken;
 use kontiki_mvcc::LocalKv;
+use kontiki_tree::json;
 use kontiki_wait::eventually;
-use serde_json::json;
 
 use crate::common::{Pki, Server, config};
 use crate::mock_server::{MockServer, json_response};

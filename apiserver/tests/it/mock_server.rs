@@ -14,11 +14,11 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kontiki_base::kv::PutReq;
 use kontiki_mvcc::Command;
+use kontiki_tree::{Value, json};
 use kontiki_wait::let_time_pass;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::PrivateKeyDer;
-use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use crate::common::Server;

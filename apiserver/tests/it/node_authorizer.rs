@@ -12,8 +12,8 @@ use kontiki_base::{BoxFuture, LeaseId, Revision, Term, local_storage};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::common::{Pki, Server, config};

@@ -9,7 +9,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kontiki_apiserver::{ClientIdentity, SecurityConfig, SecuritySettings};
 use kontiki_mvcc::LocalKv;
-use serde_json::json;
+use kontiki_tree::json;
 use tokio::net::TcpListener;
 
 use crate::common::{Pki, Server, config};

@@ -2,8 +2,8 @@
 
 use http::Method;
 use kontiki_apiserver::SecuritySettings;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::Server;
 

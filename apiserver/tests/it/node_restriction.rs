@@ -2,8 +2,8 @@
 //! subresources, other objects and RBAC. Its rules have unit tests in the registry crate.
 
 use http::Method;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::Server;
 

@@ -6,8 +6,8 @@ use http::Method;
 use kontiki_apiserver::{AdmissionSettings, SecurityConfig, SecuritySettings};
 use kontiki_mvcc::LocalKv;
 use kontiki_registry::admission::DefaultPlugin;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::Server;
 use crate::helpers::assert_rejected;

@@ -4,9 +4,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use kontiki_registry::time;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use rcgen::{CertificateParams, KeyPair};
-use serde_json::{Value, json};
 
 use crate::common::Server;
 use crate::helpers::assert_rejected;

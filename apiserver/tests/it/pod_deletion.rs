@@ -1,6 +1,6 @@
 //! Graceful deletion and eviction of pods.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::{Server, rv};
 

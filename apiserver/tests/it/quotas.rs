@@ -9,8 +9,8 @@ use http::Method;
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config, rv};
 use crate::connections::start_with_clock;
@@ -39,7 +39,7 @@ async fn initialize_quota_status(server: &Server) {
         .unwrap()
         .keys()
         .map(|name| (name.clone(), json!("0")))
-        .collect::<serde_json::Map<_, _>>();
+        .collect::<kontiki_tree::Map>();
     quota["status"] = json!({"hard": hard, "used": zero_usage});
     assert_eq!(
         server

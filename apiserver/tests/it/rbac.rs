@@ -8,8 +8,8 @@ use kontiki_base::Term;
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::{BOB_TOKEN, EtcdLikeKv, Pki, Server, config};
 use crate::helpers::{SECRETS, core_resource};

@@ -2,7 +2,7 @@
 //! trailing newline, and managed fields.
 
 use http::{HeaderMap, Method};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::Server;
 

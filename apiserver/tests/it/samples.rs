@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_registry::patch::merge;
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_tree::{Value, json};
 use kontiki_typed::service::{Method, Service, Services, Verb};
-use serde_json::{Value, json};
 
 /// See the header of the samples file.
 #[derive(serde::Deserialize)]
@@ -69,7 +69,7 @@ impl Samples {
     pub(crate) fn load() -> Self {
         let samples: Value =
             yaml_serde::from_str(include_str!("grpc_parity_samples.yaml")).unwrap();
-        Self(serde_json::from_value(samples).unwrap())
+        Self(kontiki_tree::from_value(samples).unwrap())
     }
 
     pub(crate) fn sample(&self, resource_type: &ResourceType) -> &Sample {

@@ -1,7 +1,7 @@
 //! The `scale` subresource of custom resources, and server-side apply of a Scale.
 
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::Server;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use http::{Method, Request};
 use kontiki_apiserver::{SEEDED_KINDS, SeededFaultSettings, SeededFaults};
 use kontiki_mvcc::LocalKv;
+use kontiki_tree::{Value, json};
 use kontiki_wait::until;
-use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use crate::common::{Pki, Server, config};

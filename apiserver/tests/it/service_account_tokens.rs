@@ -8,7 +8,7 @@ use jsonwebtoken::jwk::JwkSet;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::{BOB_TOKEN, Pki, Server, config};
 
@@ -387,7 +387,7 @@ async fn token_can_be_verified_through_oidc_discovery() {
         (200, &json!(ISSUER), &json!(format!("{ISSUER}{keys}")))
     );
     let (_, jwks) = send_with_token(&server, &api_token, Method::GET, keys).await;
-    let jwks: JwkSet = serde_json::from_value(jwks).unwrap();
+    let jwks: JwkSet = kontiki_tree::from_value(jwks).unwrap();
     let header = jsonwebtoken::decode_header(&vault_token).unwrap();
     let key = DecodingKey::from_jwk(jwks.find(&header.kid.unwrap()).unwrap()).unwrap();
     let mut validation = Validation::new(Algorithm::ES256);

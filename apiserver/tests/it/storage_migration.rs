@@ -5,8 +5,8 @@ use std::time::Duration;
 use kontiki_base::KeyRange;
 use kontiki_base::kv::{Kv as _, RangeReq};
 use kontiki_registry::strategy::storage_migration::has_condition;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::{Server, rv};
 use crate::conversion::{convert, crd, hosts_path};

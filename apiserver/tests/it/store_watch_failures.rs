@@ -9,7 +9,7 @@ use kontiki_base::kv::{
 };
 use kontiki_base::{BoxFuture, LeaseId, Revision, Term};
 use kontiki_mvcc::LocalKv;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::{Pki, Server, config, rv};
 

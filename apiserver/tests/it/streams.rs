@@ -296,7 +296,7 @@ async fn get_permission_does_not_allow_exec() {
     let agent_addr = start_echo_agent(&pki).await;
     let server = start_with_agent(pki, agent_addr).await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
-    let rules = serde_json::json!([{
+    let rules = kontiki_tree::json!([{
         "apiGroups": [""],
         "resources": ["pods", "pods/exec"],
         "verbs": ["get"],
@@ -305,13 +305,13 @@ async fn get_permission_does_not_allow_exec() {
         server
             .post(
                 &format!("{rbac}/roles"),
-                &serde_json::json!({"metadata": {"name": "look"}, "rules": rules})
+                &kontiki_tree::json!({"metadata": {"name": "look"}, "rules": rules})
             )
             .await
             .0,
         201
     );
-    let binding = serde_json::json!({
+    let binding = kontiki_tree::json!({
         "metadata": {"name": "look"},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "look"},
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "bob"}],

@@ -5,8 +5,8 @@ use kontiki_base::kv::{Kv as _, Op, PutReq, Txn};
 use kontiki_mvcc::{Command, LocalKv};
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
+use kontiki_tree::json;
 use kontiki_wait::eventually;
-use serde_json::json;
 use tonic::Code;
 
 use crate::common::{EtcdLikeKv, Pki, Server, config};

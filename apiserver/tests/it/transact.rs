@@ -9,8 +9,8 @@ use kontiki_mvcc::Command;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{self};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -306,7 +306,7 @@ fn application(security_level: &str) -> Vec<Write> {
         object
             .as_object_mut()
             .unwrap()
-            .extend(spec.map(|spec| ("spec".into(), spec)));
+            .extend(spec.map(|spec| ("spec", spec)));
         apply_write("", &format!("{}s", kind.to_lowercase()), &object)
     };
     let labels = json!({"pod-security.kubernetes.io/enforce": security_level});

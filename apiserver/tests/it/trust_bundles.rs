@@ -1,8 +1,8 @@
 //! ClusterTrustBundles: validation, the `attest` permission, and the bundle of the API servers.
 
 use http::Method;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 
 use crate::common::{Pki, Server};
 use crate::helpers::assert_rejected;

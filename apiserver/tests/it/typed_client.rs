@@ -2,10 +2,10 @@
 //! and returns their JSON form.
 
 use futures::TryStreamExt as _;
+use kontiki_tree::{ToValue as _, Value};
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
 use prost_types::FileDescriptorProto;
-use serde_json::Value;
 use tonic::codec::{Codec, DecodeBuf, Decoder};
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
@@ -103,7 +103,7 @@ impl TypedClient {
         let service = self.pool.get_service_by_name(service).expect(method);
         let method = service.methods().find(|m| m.name() == name).expect(method);
         let mut request =
-            Request::new(DynamicMessage::deserialize(method.input(), request).unwrap());
+            Request::new(DynamicMessage::deserialize(method.input(), &request).unwrap());
         for (key, value) in &self.metadata {
             request.metadata_mut().insert(*key, value.parse().unwrap());
         }
@@ -153,7 +153,8 @@ impl Decoder for JsonCodec {
         Ok(Some(
             message
                 .serialize_with_options(serde_json::value::Serializer, &options)
-                .unwrap(),
+                .unwrap()
+                .to_value(),
         ))
     }
 }

@@ -4,7 +4,7 @@ use kontiki_base::kv::{DeleteReq, Kv as _, Op, PutReq, Txn};
 use kontiki_base::{KeyRange, Revision};
 use kontiki_proto::api::SurveyRequest;
 use kontiki_proto::api::resources_client::ResourcesClient;
-use serde_json::json;
+use kontiki_tree::json;
 
 use crate::common::{Server, rv};
 

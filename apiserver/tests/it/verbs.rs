@@ -4,7 +4,7 @@
 use http::Method;
 use kontiki_base::Term;
 use kontiki_mvcc::LocalKv;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::{BOB_TOKEN, Pki, Server, config, rv};
 

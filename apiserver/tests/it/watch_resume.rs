@@ -13,8 +13,8 @@ use kontiki_mvcc::LocalKv;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{self};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::common::{Pki, Server, config, rv};

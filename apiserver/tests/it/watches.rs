@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::common::{Server, rv};
 use crate::connections::start_with_clock;

@@ -333,14 +333,14 @@ async fn watch_accepts_a_bearer_token_as_subprotocol() {
             server
                 .post(
                     config_maps,
-                    &serde_json::json!({"metadata": {"name": name}})
+                    &kontiki_tree::json!({"metadata": {"name": name}})
                 )
                 .await
                 .0,
             201
         );
         let (kind, event) = client.read_text().await;
-        let event: serde_json::Value = serde_json::from_str(&event).unwrap();
+        let event: kontiki_tree::Value = serde_json::from_str(&event).unwrap();
         assert_eq!(
             (kind, &event["type"], &event["object"]["metadata"]["name"]),
             (TEXT, &"ADDED".into(), &name.into())

@@ -10,8 +10,8 @@ use kontiki_apiserver::{
 };
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::memory::Budget;
+use kontiki_tree::json;
 use kontiki_wait::eventually;
-use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::client::{Client, Endpoint, LARGE_WINDOW, Request, Response, SMALL_WINDOW, failure};

@@ -10,9 +10,9 @@ use std::time::Duration;
 use http_body_util::BodyExt as _;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::etcd::etcdserverpb::{StatusRequest, StatusResponse};
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::client::{Client, Endpoint, LARGE_WINDOW, Request, SMALL_WINDOW, failure};

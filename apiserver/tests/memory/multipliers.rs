@@ -6,7 +6,7 @@ use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::watches_client::WatchesClient;
 use kontiki_proto::api::write::Write;
 use kontiki_proto::memory::Limits;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 use tonic::transport::Channel;
 
 use crate::common::{Server, rv};

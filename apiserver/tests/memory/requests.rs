@@ -10,8 +10,8 @@ use kontiki_registry::patch::merge;
 use kontiki_registry::protobuf;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_tree::{Value, json};
 use kontiki_typed::service::{Method, Service, Services, Verb};
-use serde_json::{Value, json};
 
 use crate::client::{Client, Request};
 use crate::common::rv;
@@ -53,9 +53,10 @@ impl Catalog {
                 .unwrap();
             admin.wait_until_readable(&collection_path(&custom)).await;
             let sample = json!({"object": {"spec": {"replicas": 1}}, "subresources": {"status": {"status": {"replicas": 1}}}});
-            samples
-                .0
-                .insert(sample_key(&custom), serde_json::from_value(sample).unwrap());
+            samples.0.insert(
+                sample_key(&custom),
+                kontiki_tree::from_value(sample).unwrap(),
+            );
             let mut registry = Registry::builtin();
             registry.add(custom).unwrap();
             services = Services::new(&registry);

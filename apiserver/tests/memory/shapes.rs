@@ -6,7 +6,7 @@ use kontiki_base::limits;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::structural::StructuralSchema;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {

@@ -5,9 +5,9 @@ use http_body_util::BodyExt as _;
 use kontiki_apiserver::MemoryAllowance;
 use kontiki_proto::api;
 use kontiki_proto::memory::Limits;
+use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use prost::Message as _;
-use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 
 use crate::client::{Client, Endpoint, LARGE_WINDOW, Request, SMALL_WINDOW, failure};

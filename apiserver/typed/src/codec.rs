@@ -9,9 +9,9 @@ pub use kontiki_registry::protobuf::Presence;
 use kontiki_registry::protobuf::{self, encode_typed, put_message};
 use kontiki_registry::schema::messages::{MessageId, MessageTable};
 use kontiki_registry::status::Status;
+use kontiki_tree::{Map, Value};
 use prost::Message as _;
 use prost::bytes::Bytes;
-use serde_json::{Map, Value};
 
 use crate::custom::codec::CustomCodec;
 use crate::custom::schema::METADATA_NUMBER;
@@ -142,7 +142,7 @@ fn encode_identity(
 }
 
 fn encode_custom(codec: &CustomCodec, json: &[u8], out: &mut Vec<u8>) -> serde_json::Result<()> {
-    let mut object: Map<String, Value> = serde_json::from_slice(json)?;
+    let mut object: Map = serde_json::from_slice(json)?;
     let mut metadata = match object.remove("metadata") {
         Some(Value::Object(metadata)) => metadata,
         _ => Map::new(),

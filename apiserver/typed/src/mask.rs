@@ -12,8 +12,8 @@ use kontiki_registry::schema::messages::{
     Cardinality, FieldKind, JsonShape, MessageId, MessageTable,
 };
 use kontiki_registry::status::Status;
+use kontiki_tree::Value;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::codec::object_meta;
@@ -281,7 +281,7 @@ impl<'de> Visitor<'de> for Filter<'_> {
 #[cfg(test)]
 mod tests {
     use kontiki_base::object::Gvk;
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

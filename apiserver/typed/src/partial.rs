@@ -6,7 +6,7 @@
 
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 /// The marker's key in `metadata`.
 pub const FIELD: &str = "selfLink";

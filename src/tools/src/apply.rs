@@ -8,8 +8,8 @@ use kontiki_base::object::Gvk;
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::manifests;
 use kontiki_cluster::client::select::KubeArgs;
+use kontiki_cluster::json::{list_at, str_at};
 use kontiki_proto::api;
-use kontiki_registry::json::{list_at, str_at};
 use serde_json::{Value, json};
 
 use crate::discovery::resource_types;

@@ -7,6 +7,7 @@ use clap::Subcommand;
 use kontiki_apiserver::{ProtoFile, proto_files};
 use kontiki_cluster::client::manifests;
 use kontiki_proto::settings_file::expand_home;
+use kontiki_tree::ToValue;
 
 /// Makes the directory the root of a buf module. Users may edit it, so it is never overwritten.
 const BUF_CONFIG: &str = "\
@@ -60,7 +61,7 @@ impl ProtoCommand {
             crds.is_empty() || !objects.is_empty(),
             "the files of --crds have no CustomResourceDefinition"
         );
-        let files = proto_files(&objects)?;
+        let files = proto_files(&Vec::from_iter(objects.iter().map(ToValue::to_value)))?;
         for file in &files {
             let path = expand_home(dir).join(&file.path);
             let option = go_module.as_ref().map(|module| go_option(module, file));

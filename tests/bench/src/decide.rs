@@ -49,7 +49,7 @@ fn time_authorization(verb: &str) -> Result<Duration> {
         rbac::Kind::ClusterRole,
         "",
         "r",
-        Some(&json!({"rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]})),
+        Some(&kontiki_tree::json!({"rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]})),
     );
     let user = |number| User {
         name: format!("u{number}"),
@@ -65,12 +65,13 @@ fn time_authorization(verb: &str) -> Result<Duration> {
         .iter()
         .cycle(),
     ) {
-        let role = json!({"apiGroup": rbac::GROUP, "kind": "ClusterRole", "name": "r"});
+        let role =
+            kontiki_tree::json!({"apiGroup": rbac::GROUP, "kind": "ClusterRole", "name": "r"});
         policy.update(
             *kind,
             namespace,
             &user.name,
-            Some(&json!({"roleRef": role, "subjects": [{"kind": "User", "name": user.name}]})),
+            Some(&kontiki_tree::json!({"roleRef": role, "subjects": [{"kind": "User", "name": user.name}]})),
         );
     }
     let start = Instant::now();

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::json::{list_at, str_at};
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
 use kontiki_client::ApiConfig;
@@ -19,7 +20,6 @@ use kontiki_client::kube::KubeClient;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::machine::{CertifyRequest, Description};
 use kontiki_proto::revocation::RevokedKeys;
-use kontiki_registry::json::{list_at, str_at};
 use tokio::sync::watch;
 
 use super::known_epoch::{EpochFilter, KnownEpoch};

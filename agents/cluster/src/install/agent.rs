@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::json::{list_at, str_at};
 use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::Client;
@@ -14,7 +15,6 @@ use kontiki_node::runtime::PodRuntime as _;
 use kontiki_node::runtime::cri::CriRuntime;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::tunnel::UNAVAILABLE_CONDITION;
-use kontiki_registry::json::{list_at, str_at};
 use serde_json::Value;
 
 use super::args::AgentInstallArgs;

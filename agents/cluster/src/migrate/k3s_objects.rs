@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_registry::json::str_at;
+use crate::json::str_at;
 use serde_json::{Value, json};
 
 const NODE_FINALIZERS: &[&str] = &[

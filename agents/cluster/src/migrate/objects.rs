@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use crate::json::str_at;
 use anyhow::Result;
 use bytes::Bytes;
 use kontiki_apiserver::{ImportError, Imported, ObjectImporter};
 use kontiki_base::local_storage;
-use kontiki_registry::json::str_at;
 use kontiki_store::snapshot::entries::{Entries, Entry};
+use kontiki_tree::ToValue as _;
 use serde_json::{Value, json};
 
 use super::k3s_objects::K3sObjects;
@@ -53,27 +54,24 @@ impl Objects {
             let loses_encryption = importer.loses_encryption(&key, &value);
             let dropped_as = match importer.decode(&key, value).await {
                 Ok(Imported::Object {
-                    resource, object, ..
-                }) if is_control_plane(&resource, &object) => {
-                    objects.sources.observe_control_plane(&object);
-                    "mirror pods and Leases of the old control plane".into()
-                }
-                Ok(Imported::Object {
-                    resource, object, ..
-                }) if is_built_in_api_service(&resource, &object) => {
-                    "APIServices of the old control plane's built-in groups".into()
-                }
-                Ok(Imported::Object {
                     resource,
-                    mut object,
+                    object,
                     warnings,
                 }) => {
-                    objects.loses_encryption |= loses_encryption;
-                    k3s.release(&resource, &mut object);
-                    objects.observe(resource, &object, &warnings);
-                    let value = importer.encode(&key, object).await?;
-                    objects.entries.insert(key, Entry { stamp, value });
-                    continue;
+                    let mut object = json!(object);
+                    if is_control_plane(&resource, &object) {
+                        objects.sources.observe_control_plane(&object);
+                        "mirror pods and Leases of the old control plane".into()
+                    } else if is_built_in_api_service(&resource, &object) {
+                        "APIServices of the old control plane's built-in groups".into()
+                    } else {
+                        objects.loses_encryption |= loses_encryption;
+                        k3s.release(&resource, &mut object);
+                        objects.observe(resource, &object, &warnings);
+                        let value = importer.encode(&key, object.to_value()).await?;
+                        objects.entries.insert(key, Entry { stamp, value });
+                        continue;
+                    }
                 }
                 Ok(Imported::Internal) => "internal keys of the old control plane".into(),
                 Ok(Imported::Unknown { prefix }) => {
@@ -124,7 +122,7 @@ impl Objects {
         let name = local_storage::STORAGE_CLASS;
         let key = Bytes::from(format!("/registry/storageclasses/{name}"));
         if !self.entries.contains_key(&key) {
-            let class = json!({
+            let class = kontiki_tree::json!({
                 "apiVersion": "storage.k8s.io/v1",
                 "kind": "StorageClass",
                 "metadata": {
@@ -197,7 +195,7 @@ mod tests {
                 "kind": "APIService",
                 "metadata": {"name": "v1beta1.batch", "uid": "1", "labels": labels},
             });
-            let value = importer.encode(&key, object).await.unwrap();
+            let value = importer.encode(&key, object.to_value()).await.unwrap();
             let old = Entries::from([(key.clone(), Entry { stamp: None, value })]);
             let objects = Objects::convert(&importer, old).await.unwrap();
             assert_eq!(objects.entries.contains_key(&key), is_carried, "{managed}");
@@ -221,7 +219,10 @@ mod tests {
         let identity = json!({"identity": {}});
         let key = Bytes::from("/registry/secrets/default/db");
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"uid": "1"}});
-        let encrypted = open([&aes, &identity]).encode(&key, secret).await.unwrap();
+        let encrypted = open([&aes, &identity])
+            .encode(&key, secret.to_value())
+            .await
+            .unwrap();
         for (providers, expected) in [([&aes, &identity], false), ([&identity, &aes], true)] {
             let value = encrypted.clone();
             let old = Entries::from([(key.clone(), Entry { stamp: None, value })]);

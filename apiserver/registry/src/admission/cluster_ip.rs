@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use kontiki_machinery::cidr::{self, IpFamily, IpNet};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::allocation::{Allocation, Unavailable};
 use crate::json::{list_at, str_at};
@@ -119,7 +119,7 @@ impl<'a> Allocator<'a> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! The `DefaultStorageClass` and `DefaultIngressClass` admission plugins.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::json::{map_at, set_at, str_at};
 

@@ -1,7 +1,7 @@
 //! Restricts admin access in Dynamic Resource Allocation (DRA) to namespaces that are labelled for
 //! it, because admin access reaches devices that other workloads are using.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::denial::Denial;
 use crate::json::{list_at, str_at};
@@ -51,7 +51,7 @@ pub(super) fn check(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

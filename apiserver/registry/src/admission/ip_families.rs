@@ -2,7 +2,7 @@
 //! (upstream's `initIPFamilies`).
 
 use kontiki_machinery::cidr::IpFamily;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::field::{Errors, Path};
 use crate::json::{list_at, map_at, set_at, str_at};

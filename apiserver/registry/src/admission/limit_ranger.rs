@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use kontiki_tree::{Text, Value, json};
 
 use super::denial::Denial;
 use crate::json::{ensure_map, list_at, list_mut, map_at, str_at};
@@ -60,7 +60,7 @@ fn default_container_resources(
         .iter()
         .filter(|item| item["type"] == "Container");
     // If two items set a default for the same resource, the later one wins.
-    let defaults: BTreeMap<&String, &Value> = items
+    let defaults: BTreeMap<&Text, &Value> = items
         .flat_map(|item| map_at(item, &[defaults_field]).into_iter().flatten())
         .collect();
     let missing: Vec<_> = defaults
@@ -70,7 +70,10 @@ fn default_container_resources(
     for (name, amount) in &missing {
         ensure_map(container, &["resources", list]).insert((*name).clone(), (*amount).clone());
     }
-    missing.into_iter().map(|(name, _)| name.clone()).collect()
+    missing
+        .into_iter()
+        .map(|(name, _)| name.to_string())
+        .collect()
 }
 
 /// The requests and limits of a container, a pod or a PVC.
@@ -169,10 +172,9 @@ fn check_ranges(
 }
 
 /// Returns the quantities in one list of a LimitRange item, such as `min` or `max`.
-fn bounds<'a>(item: &'a Value, list: &str) -> impl Iterator<Item = (&'a String, Quantity)> {
-    let parse = |(name, amount): (&'a String, &Value)| {
-        Some((name, Quantity::parse(amount.as_str()?).ok()?))
-    };
+fn bounds<'a>(item: &'a Value, list: &str) -> impl Iterator<Item = (&'a Text, Quantity)> {
+    let parse =
+        |(name, amount): (&'a Text, &Value)| Some((name, Quantity::parse(amount.as_str()?).ok()?));
     map_at(item, &[list])
         .into_iter()
         .flatten()

@@ -46,7 +46,7 @@ pub mod topology;
 
 use std::sync::Arc;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 pub use self::default_plugin::DefaultPlugin;
 pub use self::denial::Denial;

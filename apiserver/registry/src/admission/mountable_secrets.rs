@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::denial::Denial;
 use crate::json::{list_at, str_at};
@@ -122,7 +122,7 @@ fn forbidden_message(description: &str, account: &Value, kind: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

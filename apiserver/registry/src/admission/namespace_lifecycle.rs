@@ -2,7 +2,7 @@
 //! exists and is not terminating. Updates are always allowed, so that the finalizers of an object
 //! that has outlived its namespace can be removed.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::Request;
 use crate::json::str_at;

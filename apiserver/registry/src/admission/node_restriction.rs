@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use kontiki_base::local_storage;
-use serde_json::{Value, json};
+use kontiki_tree::{Text, Value, json};
 
 use super::Request;
 use super::denial::Denial;
@@ -430,7 +430,7 @@ fn check_node(node: &str, object: &Value, old: Option<&Value>) -> CheckResult {
     let is_modified =
         |key: &&str| object["metadata"]["labels"][*key] != before["metadata"]["labels"][*key];
     let forbidden: BTreeSet<&str> = keys
-        .map(String::as_str)
+        .map(Text::as_str)
         .filter(is_modified)
         .filter(|key| is_reserved_label(key))
         .collect();

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kontiki_tree::{Value, json};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::denial::Denial;
 use crate::json::{ensure_list, ensure_map, go_quote, list_at, list_mut, map_at, str_at};
@@ -207,6 +207,7 @@ impl NodeSelectors {
         let allowed = self.labels.get(str_at(pod, &["metadata", "namespace"]));
         let allowed = allowed.filter(|allowed| !allowed.0.is_empty());
         for (key, value) in map_at(pod, &["spec", "nodeSelector"]).into_iter().flatten() {
+            let key = key.as_str();
             if required.get(key).is_some_and(|required| required != value) {
                 return Err(Denial::new(
                     "pod node label selector conflicts with its namespace node label selector",

@@ -1,7 +1,7 @@
 //! Admission for new pods: the `ServiceAccount`, `Priority`, `RuntimeClass` and
 //! `DefaultTolerationSeconds` plugins.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::denial::Denial;
 use super::{DefaultPlugin, RelatedObjects, Request, mountable_secrets, priority, topology};
@@ -285,7 +285,7 @@ fn admit_runtime_class(
         .flatten()
     {
         let selector = ensure_map(pod, &["spec", "nodeSelector"]);
-        let pod_value = selector.entry(key).or_insert_with(|| value.clone());
+        let pod_value = selector.entry(key.clone()).or_insert_with(|| value.clone());
         if pod_value != value {
             let text = |v: &Value| v.as_str().unwrap_or("").to_string();
             let reason = format!(

@@ -1,7 +1,7 @@
 //! The part of NodeRestriction that compares a node's PodCertificateRequest with the objects that
 //! it names. Signers rely on this check, and put those names into certificates.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::denial::Denial;
 use crate::json::{list_at, str_at};

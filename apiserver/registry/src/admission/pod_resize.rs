@@ -2,7 +2,7 @@
 //! in-place resize that the pod's node could never apply.
 
 use kontiki_base::node_features::{INIT_CONTAINER_RESIZE, POD_LEVEL_RESIZE};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{Config, DefaultPlugin};
 use crate::json::{list_at, semantic_eq, str_at};
@@ -114,7 +114,7 @@ fn exceeded_resources(pod: &Value, node: &Value) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
     use crate::resource_table::Registry;

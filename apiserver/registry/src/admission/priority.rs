@@ -1,7 +1,7 @@
 //! The `Priority` admission plugin: resolves a pod's priority from its PriorityClass, and allows
 //! only one global default class.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::Request;
 use super::denial::Denial;

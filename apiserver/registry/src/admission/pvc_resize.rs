@@ -1,7 +1,7 @@
 //! The `PersistentVolumeClaimResize` admission plugin: a PVC may grow only if it is bound and its
 //! StorageClass allows volume expansion.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::denial::Denial;
 use crate::json::{bool_at, str_at};
@@ -38,7 +38,7 @@ pub fn check_expansion(pvc: &Value, old: &Value, classes: &[&Value]) -> Result<(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::json::{ensure_map, is_semantically_empty, list_at, map_at, str_at};
 use crate::quantity::Quantity;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use kontiki_machinery::hash::Fnv64;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::allocation::{self, Allocation, Taken, Unavailable};
 use super::cluster_ip::Allocator;

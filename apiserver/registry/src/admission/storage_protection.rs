@@ -1,6 +1,6 @@
 //! The `StorageObjectInUseProtection` admission plugin.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::json::ensure_list;
 

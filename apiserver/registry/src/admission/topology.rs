@@ -1,7 +1,7 @@
 //! The `PodTopologyLabels` admission plugin: a pod gets the zone and region labels of its node, and
 //! can read them through the downward API.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::json::{set_at, str_at};
 

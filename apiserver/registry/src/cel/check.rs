@@ -4,7 +4,7 @@ use cel::common::ast::{
     CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, ListExpr, LiteralValue, MapExpr,
     SelectExpr, StructExpr, operators as op,
 };
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::overloads::{self, CallStyle};
 use super::schema::DeclType;

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::value::Val;
 use super::{CostBudget, EvalError};
@@ -112,7 +112,7 @@ impl<'v> Val<'v> {
                     .to_json_charged(budget)?,
             );
         }
-        Ok(Value::Array(fields).to_string())
+        Ok(Value::Array(fields.into()).to_string())
     }
 
     /// Evaluates `self + other` for lists. A set gains only new elements. In a map list, an element

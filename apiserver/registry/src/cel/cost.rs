@@ -543,7 +543,7 @@ impl Call<'_, '_, '_> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use kontiki_tree::{Value, json};
 
     use super::*;
     use crate::cel::check::{Mode, check};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use serde_json::{Value, json};
+use kontiki_tree::{ToValue as _, Value, json};
 
 use super::library::quantity_semver::parse_semver;
 use super::value::MapKey;
@@ -34,7 +34,8 @@ pub struct SelectorError(String);
 
 /// A compiled selector. It takes a driver name and a device from a ResourceSlice, and returns
 /// whether the device matches.
-pub type DeviceSelector = Box<dyn Fn(&str, &Value) -> Result<bool, SelectorError> + Send + Sync>;
+pub type DeviceSelector =
+    Box<dyn Fn(&str, &serde_json::Value) -> Result<bool, SelectorError> + Send + Sync>;
 
 /// Parses and type-checks a selector expression.
 pub fn compile(expression: &str) -> Result<DeviceSelector, SelectorError> {
@@ -45,7 +46,7 @@ pub fn compile(expression: &str) -> Result<DeviceSelector, SelectorError> {
         return Err(SelectorError(errors.join("\n")));
     }
     Ok(Box::new(move |driver, device| {
-        match device_value(driver, device).and_then(|device| {
+        match device_value(driver, &device.to_value()).and_then(|device| {
             program.eval(
                 &[("device", device)],
                 &mut CostBudget::new(MAX_SELECTOR_STEPS),
@@ -173,7 +174,7 @@ mod tests {
             ("cel.bind(a, 1, b)", "undeclared reference to 'b'"),
         ] {
             let result = compile(expression)
-                .and_then(|selector| selector("gpu.io", &device))
+                .and_then(|selector| selector("gpu.io", &serde_json::json!(device)))
                 .map_or_else(|error| error.to_string(), |selected| selected.to_string());
             assert!(result.contains(expected), "{expression}: {result}");
         }

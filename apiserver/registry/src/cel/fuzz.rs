@@ -1,9 +1,9 @@
 //! Property test that runs random expressions through the parser, the type checker, the cost
 //! estimator and the evaluator. For a longer run, set `PROPTEST_CASES` and `PROPTEST_RNG_SEED`.
 
+use kontiki_tree::{Value, json};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use serde_json::{Value, json};
 
 use super::check::{self, Mode};
 use super::overloads::{self, Overload};

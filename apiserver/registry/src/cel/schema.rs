@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::type_names::{DURATION, TIMESTAMP};
 use crate::json::{NULL, list_at, str_at};
@@ -192,7 +192,7 @@ impl DeclType {
             if required.contains(name.as_str()) && property["default"].is_null() {
                 min_bytes += name.len() as u64 + field.min_serialized_bytes + 4;
             }
-            fields.insert(name.clone(), field);
+            fields.insert(name.to_string(), field);
         }
         if is_resource {
             add_string_fields(&mut fields, ["apiVersion", "kind"]);

@@ -1,6 +1,6 @@
 //! Tests of CEL parsing, type checking, evaluation and resource limits.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::overloads::CallStyle;
 use super::type_names;

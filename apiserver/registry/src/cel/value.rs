@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
 use kontiki_machinery::cidr::IpNet;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::authorizer::Authorizer;
 use super::escaping::unescape_field_name;
@@ -373,13 +373,13 @@ impl<'v> Val<'v> {
             Self::Int(i) => (*i).into(),
             Self::Uint(u) => (*u).into(),
             Self::Double(d) => (*d).into(),
-            Self::String(text) => Value::String(text.to_string()),
-            Self::Bytes(bytes) => Value::String(STANDARD.encode(bytes)),
-            Self::Duration(duration) => Value::String(time::format_duration(*duration)),
+            Self::String(text) => text[..].into(),
+            Self::Bytes(bytes) => Value::String(STANDARD.encode(bytes).into()),
+            Self::Duration(duration) => Value::String(time::format_duration(*duration).into()),
             Self::Timestamp(timestamp, offset) => {
-                Value::String(time::format_timestamp(*timestamp, *offset))
+                Value::String(time::format_timestamp(*timestamp, *offset).into())
             }
-            Self::Quantity(quantity) => Value::String(quantity.to_string()),
+            Self::Quantity(quantity) => quantity.to_string().into(),
             Self::Json(value, _) => {
                 charge_for_copy(value, budget)?;
                 (*value).clone()
@@ -390,13 +390,13 @@ impl<'v> Val<'v> {
                 .collect::<Result<_, _>>()?,
             Self::Map(map) => {
                 budget.charge_steps(MAP_ALLOC_STEPS)?;
-                let mut object = serde_json::Map::new();
+                let mut object = kontiki_tree::Map::new();
                 for (key, value) in map.iter() {
                     let MapKey::String(name) = key else {
                         return fail("a JSON object has only string keys");
                     };
                     budget.charge_ticks(name.len())?;
-                    object.insert(name.to_string(), value.to_json_charged(budget)?);
+                    object.insert(name[..].into(), value.to_json_charged(budget)?);
                 }
                 Value::Object(object)
             }

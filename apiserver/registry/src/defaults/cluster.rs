@@ -1,7 +1,7 @@
 //! Defaulting for kinds outside the pod, workload and network modules: Nodes, Namespaces, Secrets,
 //! storage, autoscaling, RBAC, admission, flow control, DRA and CRDs.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::json::{
     at_mut, ensure_map, list_at, list_mut, map_at, remove_at, set_at, set_default, set_default_str,

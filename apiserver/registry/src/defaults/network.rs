@@ -1,7 +1,7 @@
 //! Defaulting for Services, Endpoints, EndpointSlices, NetworkPolicies, Ingresses and
 //! IngressClasses.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::json::{ensure_map, list_at, list_mut, set_at, set_default, set_default_str, str_at};
 

@@ -1,6 +1,6 @@
 //! Defaulting for Pods and for the pod specs in templates.
 
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::image::defaults_to_pull_always;
 use crate::field::Path;
@@ -99,8 +99,8 @@ pub fn default_pod_spec(obj: &mut Value, path: &[&str]) {
 
 /// Keeps the deprecated `serviceAccount` field equal to `serviceAccountName`, which wins if both
 /// are set.
-fn sync_service_account_alias(spec: &mut Map<String, Value>) {
-    let get_str = |fields: &Map<String, Value>, key: &str| {
+fn sync_service_account_alias(spec: &mut Map) {
+    let get_str = |fields: &Map, key: &str| {
         fields
             .get(key)
             .and_then(Value::as_str)
@@ -331,7 +331,7 @@ pub fn round_resource_list(list: Option<&mut Value>) {
         if let Ok(quantity) = Quantity::parse(text) {
             let rounded = quantity.rounded_to_milli().to_string();
             if rounded != text {
-                *amount = Value::String(rounded);
+                *amount = Value::String(rounded.into());
             }
         }
     }

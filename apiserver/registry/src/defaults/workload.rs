@@ -1,7 +1,7 @@
 //! Defaulting for workloads: Deployments, ReplicaSets, ReplicationControllers, PodTemplates,
 //! StatefulSets, DaemonSets, Jobs and CronJobs.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::pod;
 use crate::json::{ensure_map, list_mut, map_at, set_at, set_default, set_default_str};
@@ -34,10 +34,10 @@ pub fn default_replica_set(obj: &mut Value) {
 pub fn default_replication_controller(obj: &mut Value) {
     let labels = obj["spec"]["template"]["metadata"]["labels"].clone();
     if labels.as_object().is_some_and(|l| !l.is_empty()) {
-        if map_at(obj, &["spec", "selector"]).is_none_or(serde_json::Map::is_empty) {
+        if map_at(obj, &["spec", "selector"]).is_none_or(kontiki_tree::Map::is_empty) {
             set_at(obj, &["spec", "selector"], labels.clone());
         }
-        if map_at(obj, &["metadata", "labels"]).is_none_or(serde_json::Map::is_empty) {
+        if map_at(obj, &["metadata", "labels"]).is_none_or(kontiki_tree::Map::is_empty) {
             set_at(obj, &["metadata", "labels"], labels);
         }
     }
@@ -117,7 +117,7 @@ pub fn default_daemon_set(obj: &mut Value) {
 pub fn default_job(obj: &mut Value) {
     let labels = obj["spec"]["template"]["metadata"]["labels"].clone();
     if labels.as_object().is_some_and(|l| !l.is_empty())
-        && map_at(obj, &["metadata", "labels"]).is_none_or(serde_json::Map::is_empty)
+        && map_at(obj, &["metadata", "labels"]).is_none_or(kontiki_tree::Map::is_empty)
     {
         set_at(obj, &["metadata", "labels"], labels);
     }
@@ -129,9 +129,8 @@ fn default_job_spec(obj: &mut Value, path: &[&str]) {
     let policy_path: Vec<&str> = path.iter().copied().chain(["podFailurePolicy"]).collect();
     let has_failure_policy = crate::json::at(obj, &policy_path).is_object();
     let spec = ensure_map(obj, path);
-    let is_absent = |fields: &serde_json::Map<String, Value>, key: &str| {
-        fields.get(key).is_none_or(Value::is_null)
-    };
+    let is_absent =
+        |fields: &kontiki_tree::Map, key: &str| fields.get(key).is_none_or(Value::is_null);
     if is_absent(spec, "completions") && is_absent(spec, "parallelism") {
         spec.insert("completions".into(), json!(1));
     }

@@ -2,7 +2,7 @@
 //! through a Service, always over TLS.
 
 use base64::Engine as _;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::json::{int_at, str_at};
 
@@ -104,7 +104,7 @@ impl ClientConfig {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! `ConversionReview` (`apiextensions.k8s.io`): requests to, and responses from, the webhooks that
 //! convert custom resources between versions.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::review::SUPPORTED_REVIEW_VERSIONS;
 use crate::json::{list_at, str_at};
@@ -105,7 +105,7 @@ pub fn parse_response(
     }
     let converted = match response["convertedObjects"].take() {
         Value::Array(list) => list,
-        _ => Vec::new(),
+        _ => Vec::new().into(),
     };
     if converted.len() != originals.len() {
         return Err(ConversionError::WrongCount {

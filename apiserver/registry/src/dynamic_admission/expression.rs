@@ -2,7 +2,7 @@
 //! and evaluated for every matching request.
 
 use kontiki_base::limits;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::cel::{CostBudget, EvalError, ParseError, Program, Val};
 use crate::json::{NULL, list_at, str_at};
@@ -117,7 +117,7 @@ impl MatchConditions {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::json::{list_at, str_at};
 use crate::resource_type::ResourceType;
@@ -260,7 +260,7 @@ impl MatchCriteria {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
     use crate::resource_table::Registry;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kontiki_base::object::Gvk;
 use kontiki_base::{Code, limits};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::expression::{Expression, MatchConditionError, MatchConditions, to_cel_value};
 use super::matching::MatchCriteria;
@@ -467,7 +467,7 @@ pub fn denial_status(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
     use crate::resource_table::Registry;

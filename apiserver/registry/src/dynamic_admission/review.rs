@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use kontiki_base::Code;
 use kontiki_base::object::Gvk;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::matching::AdmissionAttributes;
 use crate::authz::User;
@@ -208,7 +208,12 @@ pub fn parse_response(
         patch,
         warnings: warnings.collect(),
         audit_annotations: audit_annotations
-            .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
+            .map(|(key, value)| {
+                (
+                    key.to_string(),
+                    value.as_str().unwrap_or_default().to_owned(),
+                )
+            })
             .collect(),
     })
 }

@@ -3,7 +3,7 @@
 
 use kontiki_base::limits;
 use kontiki_base::object::Gvk;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::cel::check::{Mode, check};
 use crate::cel::policy::POLICY_VARIABLES;

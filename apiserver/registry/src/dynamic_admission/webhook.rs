@@ -1,7 +1,7 @@
 //! An admission webhook, parsed from a MutatingWebhookConfiguration or a
 //! ValidatingWebhookConfiguration.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::client_config::{ClientConfig, ClientConfigError};
 use super::expression::MatchConditions;
@@ -106,7 +106,7 @@ impl Webhook {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

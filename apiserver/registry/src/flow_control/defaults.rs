@@ -1,6 +1,6 @@
 //! The default PriorityLevelConfigurations and FlowSchemas, with upstream's names and values.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::json::semantic_eq;
 

@@ -4,8 +4,8 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use k8s_openapi::api::flowcontrol::v1::{PolicyRulesWithSubjects, Subject};
+use kontiki_tree::{Value, json};
 use serde::Deserialize as _;
-use serde_json::{Value, json};
 
 use crate::authz::{Target, User, matches_path};
 use crate::json::{ensure_list, int_at, str_at};

@@ -1,6 +1,6 @@
 //! The OpenAPI schemas of the built-in types.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::descriptions::documented;
 use super::schema_ref;
@@ -127,7 +127,8 @@ mod tests {
     fn outline(node: &Value) -> Value {
         let node = node.pointer("/allOf/0").unwrap_or(node);
         let properties = node["properties"].as_object().into_iter().flatten();
-        let fields = Value::from_iter(properties.map(|(name, field)| (name, outline(field))));
+        let fields =
+            Value::from_iter(properties.map(|(name, field)| (name.clone(), outline(field))));
         let elements = ["items", "additionalProperties"].map(|key| node.get(key).map(outline));
         json!([node["type"], node["format"], node["$ref"], fields, elements])
     }

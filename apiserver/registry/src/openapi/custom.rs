@@ -1,7 +1,7 @@
 //! The OpenAPI schemas of custom resources: the CRD's schema, plus `apiVersion`, `kind` and
 //! `metadata`.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::descriptions::documented;
 use super::schema_ref;

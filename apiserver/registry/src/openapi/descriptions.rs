@@ -4,8 +4,8 @@
 use std::sync::LazyLock;
 
 use k8s_openapi::{api, apiextensions_apiserver, apimachinery, kube_aggregator};
+use kontiki_tree::{ToValue as _, Value};
 use schemars::generate::SchemaSettings;
-use serde_json::Value;
 
 /// Returns k8s-openapi's schema of this name, or null.
 pub(super) fn documented(name: &str) -> &'static Value {
@@ -99,5 +99,5 @@ fn schemas_of_served_kinds() -> Value {
         apimachinery::pkg::apis::meta::v1::Status,
         kube_aggregator::pkg::apis::apiregistration::v1::APIService,
     }
-    generator.take_definitions(false).into()
+    serde_json::Value::Object(generator.take_definitions(false)).to_value()
 }

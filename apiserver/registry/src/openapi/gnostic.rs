@@ -4,7 +4,7 @@
 //! In that layout a map is a list of named values, and an untyped value is YAML text. This encoder
 //! writes JSON there, which is a subset of YAML.
 
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Value};
 
 use crate::protobuf::{put_bytes, put_int};
 
@@ -92,9 +92,9 @@ impl Message {
 
     /// Writes a map as a repeated message of name and value.
     fn named_map(self, number: u32, value: &Value, encode_value: fn(&Value) -> Self) -> Self {
-        let entry = |name: &String, value: &Value| {
+        let entry = |name: &str, value: &Value| {
             Self::default()
-                .string(1, &name.as_str().into())
+                .string(1, &name.into())
                 .message(2, encode_value(value))
         };
         value
@@ -108,7 +108,7 @@ impl Message {
 
     /// Writes the vendor extensions: the keys that start with `x-`.
     fn extensions(self, number: u32, value: &Value) -> Self {
-        let vendor_keys: Map<String, Value> = value
+        let vendor_keys: Map = value
             .as_object()
             .into_iter()
             .flatten()
@@ -273,7 +273,7 @@ fn encode_schema(node: &Value) -> Message {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

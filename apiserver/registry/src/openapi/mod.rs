@@ -14,7 +14,7 @@ mod schemas;
 pub mod v2;
 
 use kontiki_machinery::hash::Fnv64;
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use crate::resource_table::Registry;
 use crate::resource_type::ResourceType;
@@ -39,7 +39,7 @@ pub fn index(registry: &Registry) -> Value {
             let key = group_version_path(&group.name, version);
             let hash = hash(registry, &group.name, version);
             paths.insert(
-                key.clone(),
+                key.as_str().into(),
                 json!({"serverRelativeURL": format!("/openapi/v3/{key}?hash={hash}")}),
             );
         }

@@ -1,7 +1,7 @@
 //! The `paths` section of an OpenAPI document: the operations of each resource type and
 //! subresource.
 
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::{schema_name, schema_ref};
 use crate::resource_type::{ResourceType, Subresource, Verb};
@@ -18,7 +18,7 @@ const PATCH_MEDIA_TYPES: [&str; 4] = [
 ];
 
 /// Adds the paths of a resource type and its subresources.
-pub(super) fn add_resource_paths(paths: &mut Map<String, Value>, resource_type: &ResourceType) {
+pub(super) fn add_resource_paths(paths: &mut Map, resource_type: &ResourceType) {
     let root = if resource_type.group.is_empty() {
         format!("/api/{}", resource_type.version)
     } else {
@@ -61,7 +61,7 @@ pub(super) fn add_resource_paths(paths: &mut Map<String, Value>, resource_type: 
 }
 
 /// Inserts a path item unless it has no operations.
-fn insert_path(paths: &mut Map<String, Value>, path: &str, item: Map<String, Value>) {
+fn insert_path(paths: &mut Map, path: &str, item: Map) {
     if item.keys().any(|k| k != "parameters") {
         paths.insert(path.into(), Value::Object(item));
     }
@@ -132,7 +132,7 @@ fn path_parameters(resource_type: &ResourceType, has_name: bool) -> Value {
         out.push(path_parameter("namespace"));
     }
     out.push(query_parameter("pretty", "string"));
-    Value::Array(out)
+    Value::Array(out.into())
 }
 
 fn operation(
@@ -186,7 +186,7 @@ fn operation(
 }
 
 fn request_body(schema: &str, media_types: &[&str], required: bool) -> Value {
-    let content: Map<String, Value> = media_types
+    let content: Map = media_types
         .iter()
         .map(|t| ((*t).to_string(), json!({"schema": schema_ref(schema)})))
         .collect();
@@ -200,13 +200,13 @@ fn patch_body(resource_type: &ResourceType) -> Value {
     let offered = PATCH_MEDIA_TYPES
         .iter()
         .filter(|t| resource_type.custom_schema.is_none() || **t != STRATEGIC_MERGE_PATCH);
-    let content: Map<String, Value> = offered
+    let content: Map = offered
         .map(|t| ((*t).to_string(), json!({"schema": {"type": "object"}})))
         .collect();
     json!({"content": content, "required": true})
 }
 
-fn collection_item(resource_type: &ResourceType) -> Map<String, Value> {
+fn collection_item(resource_type: &ResourceType) -> Map {
     let name = schema_name(resource_type);
     let gvk = gvk_of(resource_type);
     let mut item = Map::new();
@@ -255,7 +255,7 @@ fn collection_item(resource_type: &ResourceType) -> Map<String, Value> {
     item
 }
 
-fn object_item(resource_type: &ResourceType) -> Map<String, Value> {
+fn object_item(resource_type: &ResourceType) -> Map {
     let name = schema_name(resource_type);
     let gvk = gvk_of(resource_type);
     let mut item = Map::new();
@@ -314,7 +314,7 @@ fn object_item(resource_type: &ResourceType) -> Map<String, Value> {
     item
 }
 
-fn subresource_item(resource_type: &ResourceType, subresource: &Subresource) -> Map<String, Value> {
+fn subresource_item(resource_type: &ResourceType, subresource: &Subresource) -> Map {
     let is_same_kind = subresource.gvk == resource_type.gvk();
     let name = if is_same_kind {
         schema_name(resource_type)

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::{schema_name, schema_ref};
 use crate::resource_type::ResourceType;
@@ -16,18 +16,24 @@ const STATUS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
 
 /// Returns the schemas for a document that covers these resource types.
 pub(super) fn collect(resource_types: &[&ResourceType]) -> Value {
-    let mut out: Map<String, Value> = Map::new();
+    let mut out: Map = Map::new();
     let mut pending: Vec<String> = [DELETE_OPTIONS, STATUS, LIST_META, OBJECT_META]
         .map(String::from)
         .to_vec();
     for resource_type in resource_types {
         let name = schema_name(resource_type);
         if resource_type.schema_name.is_empty() {
-            out.insert(name.clone(), super::custom::schema_v3(resource_type));
+            out.insert(
+                name.as_str().into(),
+                super::custom::schema_v3(resource_type),
+            );
         } else {
             pending.push(name.clone());
         }
-        out.insert(format!("{name}List"), list_schema(resource_type, &name));
+        out.insert(
+            format!("{name}List").into(),
+            list_schema(resource_type, &name),
+        );
         for subresource in &resource_type.subresources {
             pending.extend(schema::schema_name(&subresource.gvk).map(String::from));
         }
@@ -39,7 +45,7 @@ pub(super) fn collect(resource_types: &[&ResourceType]) -> Value {
         }
         if let Some(node) = super::builtin::schema(&name) {
             pending.extend(schema::references(&node).into_iter().map(String::from));
-            out.insert(name, node);
+            out.insert(name.into(), node);
         }
     }
     for resource_type in resource_types {
@@ -65,13 +71,7 @@ pub(super) fn collect(resource_types: &[&ResourceType]) -> Value {
     Value::Object(out)
 }
 
-fn set_gvk_extension(
-    out: &mut Map<String, Value>,
-    name: &str,
-    group: &str,
-    version: &str,
-    kind: &str,
-) {
+fn set_gvk_extension(out: &mut Map, name: &str, group: &str, version: &str, kind: &str) {
     if let Some(Value::Object(map)) = out.get_mut(name) {
         map.insert(
             "x-kubernetes-group-version-kind".into(),

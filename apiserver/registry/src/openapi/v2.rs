@@ -4,7 +4,7 @@
 //! kubectl falls back to it when v3 does not describe a kind, such as `List` or a kind that does
 //! not exist. Older kubectl releases always use it.
 
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::{KUBERNETES_VERSION, custom, paths, schema_name, schemas};
 use crate::resource_table::Registry;
@@ -20,7 +20,7 @@ pub fn document(registry: &Registry) -> Value {
     for resource_type in &resource_types {
         paths::add_resource_paths(&mut v3_paths, resource_type);
     }
-    let paths: Map<String, Value> = v3_paths
+    let paths: Map = v3_paths
         .into_iter()
         .map(|(path, item)| (path, convert_path_item(item)))
         .collect();
@@ -339,7 +339,7 @@ mod tests {
                 string.clone(),
             ),
         ];
-        let fields: Map<String, Value> = cases
+        let fields: Map = cases
             .iter()
             .enumerate()
             .map(|(i, (schema, _))| (format!("f{i}"), schema.clone()))

@@ -8,7 +8,7 @@
 use std::cmp::Ordering;
 use std::fmt;
 
-use serde_json::{Map, Number, Value};
+use kontiki_tree::{Map, Number, Text, Value};
 
 use crate::field::MAX_PATH_BYTES;
 use crate::json::abbreviate;
@@ -89,9 +89,9 @@ impl Ord for OrderedValue {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PathElement {
     /// A field of an object.
-    Field(String),
+    Field(Text),
     /// An element of an associative list, identified by its key fields sorted by name.
-    Key(Vec<(String, OrderedValue)>),
+    Key(Vec<(Text, OrderedValue)>),
     /// An element of a set.
     Item(OrderedValue),
     /// An element of a list by position.
@@ -100,18 +100,17 @@ pub enum PathElement {
 
 impl PathElement {
     /// Returns the key of this element in `fieldsV1`.
-    fn encode(&self) -> String {
+    fn encode(&self) -> Text {
         match self {
-            Self::Field(name) => ["f:", name].concat(),
+            Self::Field(name) => ["f:", name].into_iter().collect(),
             Self::Key(keys) => {
-                let fields: Vec<_> = keys
+                let keys = keys
                     .iter()
-                    .map(|(k, v)| format!("{}:{}", Value::from(k.as_str()), v.0))
-                    .collect();
-                format!("k:{{{}}}", fields.join(","))
+                    .map(|(name, value)| (name.clone(), value.0.clone()));
+                format!("k:{}", Value::Object(keys.collect())).into()
             }
-            Self::Item(value) => format!("v:{}", value.0),
-            Self::Index(i) => format!("i:{i}"),
+            Self::Item(value) => format!("v:{}", value.0).into(),
+            Self::Index(i) => format!("i:{i}").into(),
         }
     }
 
@@ -123,7 +122,7 @@ impl PathElement {
                 .map(|parsed| parsed.value)
         };
         Some(match tag {
-            "f" => Self::Field(rest.to_owned()),
+            "f" => Self::Field(rest.into()),
             "k" => {
                 let Value::Object(keys) = value()? else {
                     return None;
@@ -441,8 +440,8 @@ impl FieldSet {
 mod tests {
     use std::collections::BTreeSet;
 
+    use kontiki_tree::json;
     use proptest::prelude::*;
-    use serde_json::json;
 
     use super::*;
 
@@ -493,7 +492,7 @@ mod tests {
 
     fn arb_field_set() -> impl Strategy<Value = FieldSet> {
         let element = prop_oneof![
-            "[a-c]".prop_map(PathElement::Field),
+            "[a-c]".prop_map(|name| PathElement::Field(name.into())),
             (0..3i64).prop_map(|n| PathElement::Key(vec![("k".into(), OrderedValue(n.into()))])),
         ];
         proptest::collection::vec(proptest::collection::vec(element, 1..4), 0..8).prop_map(

@@ -3,10 +3,11 @@
 use json_patch::jsonptr::Pointer;
 use json_patch::{AddOperation, PatchOperation};
 use kontiki_base::limits;
-use serde_json::Value;
+use kontiki_tree::{ToValue as _, Value};
+use serde::Deserialize as _;
 
-use super::PatchError;
 use super::step_budget::StepBudget;
+use super::{PatchError, json_operation};
 use crate::json::{Size, nesting_depth};
 use crate::schema::budget::Budget;
 
@@ -40,7 +41,7 @@ pub fn json(doc: &Value, patch: &Value) -> Result<Value, PatchError> {
     let copied_objects = Budget::default();
     let steps = StepBudget::default();
     for item in list {
-        let op = serde_json::from_value::<PatchOperation>(item.clone())
+        let op = PatchOperation::deserialize(item)
             .map_err(|e| PatchError::Malformed(format!("error decoding patch: {e}")))?;
         let Some(op) = resolve_missing_key(&out, resolve_negative_index(&out, op)) else {
             continue;
@@ -68,8 +69,9 @@ pub fn json(doc: &Value, patch: &Value) -> Result<Value, PatchError> {
             )));
         }
         // A failed patch discards `out`, so no undo log is needed.
-        json_patch::patch_unsafe(&mut out, std::slice::from_ref(&op))
-            .map_err(|e| PatchError::DoesNotApply(e.to_string()))?;
+        json_operation::apply(&mut out, &op).map_err(|cause| {
+            PatchError::DoesNotApply(format!("operation failed at path '{}': {cause}", op.path()))
+        })?;
     }
     Ok(out)
 }
@@ -112,13 +114,13 @@ fn operation_cost(doc: &Value, op: &PatchOperation) -> usize {
 /// read back from the store.
 fn depth_after(doc: &Value, op: &PatchOperation) -> usize {
     let (path, value) = match op {
-        PatchOperation::Add(o) => (&o.path, Some(&o.value)),
-        PatchOperation::Replace(o) => (&o.path, Some(&o.value)),
-        PatchOperation::Copy(o) => (&o.path, doc.pointer(o.from.as_str())),
-        PatchOperation::Move(o) => (&o.path, doc.pointer(o.from.as_str())),
+        PatchOperation::Add(o) => (&o.path, Some(o.value.to_value())),
+        PatchOperation::Replace(o) => (&o.path, Some(o.value.to_value())),
+        PatchOperation::Copy(o) => (&o.path, doc.pointer(o.from.as_str()).cloned()),
+        PatchOperation::Move(o) => (&o.path, doc.pointer(o.from.as_str()).cloned()),
         PatchOperation::Remove(_) | PatchOperation::Test(_) => return 0,
     };
-    path.count() + value.map_or(0, nesting_depth)
+    path.count() + value.as_ref().map_or(0, nesting_depth)
 }
 
 /// Rewrites an operation that reads a missing key of an existing object. Unlike RFC 6902,
@@ -132,7 +134,7 @@ fn resolve_missing_key(doc: &Value, op: PatchOperation) -> Option<PatchOperation
     let (path, value) = match op {
         PatchOperation::Test(o) if o.value.is_null() && is_missing(&o.path) => return None,
         PatchOperation::Replace(o) if is_missing(&o.path) => (o.path, o.value),
-        PatchOperation::Copy(o) if is_missing(&o.from) => (o.path, Value::Null),
+        PatchOperation::Copy(o) if is_missing(&o.from) => (o.path, serde_json::Value::Null),
         other => return Some(other),
     };
     Some(PatchOperation::Add(AddOperation { path, value }))
@@ -186,7 +188,7 @@ fn resolve_negative_index(doc: &Value, op: PatchOperation) -> PatchOperation {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 
@@ -281,12 +283,12 @@ mod tests {
             .map(|i| json!({"op": "copy", "from": "/a", "path": format!("/b{i}")}))
             .collect();
         assert!(matches!(
-            json(&doc, &Value::Array(copies)),
+            json(&doc, &Value::Array(copies.into())),
             Err(PatchError::TooLarge(_))
         ));
         let many =
             vec![json!({"op": "test", "path": "/a", "value": 1}); limits::MAX_JSON_PATCH_OPS + 1];
-        let e = json(&doc, &Value::Array(many)).unwrap_err();
+        let e = json(&doc, &Value::Array(many.into())).unwrap_err();
         assert_eq!(
             e.to_string(),
             "The allowed maximum operations in a JSON patch is 10000, got 10001"

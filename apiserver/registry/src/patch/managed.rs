@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use kontiki_base::object::Gvk;
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::field_set::{FieldSet, PathElement};
 use super::merge_schema::{self, TypeRef};
@@ -108,7 +108,7 @@ impl<'a> FieldWriter<'a> {
     pub(super) fn ignored_set(&self) -> FieldSet {
         let mut set = FieldSet::default();
         for name in self.ignored_fields {
-            set.insert(&[PathElement::Field((*name).to_owned())]);
+            set.insert(&[PathElement::Field((*name).into())]);
         }
         set
     }
@@ -137,6 +137,8 @@ pub(super) type Managers = BTreeMap<ManagerId, ManagerEntry>;
 /// The maximum number of `Update` entries. Beyond it, the oldest ones are merged into an
 /// `ancient-changes` entry.
 const MAX_UPDATE_MANAGERS: usize = 10;
+/// Searching a field set's text for each of more names could take quadratic time.
+const MAX_SEARCHED_NAMES: usize = 16;
 const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
 
 /// Decodes `metadata.managedFields`. Returns `None` if any entry is malformed.
@@ -211,7 +213,7 @@ pub(super) fn encode(object: &mut Value, managers: &Managers) {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");
         if !list.is_empty() {
-            metadata.insert("managedFields".into(), Value::Array(list));
+            metadata.insert("managedFields".into(), Value::Array(list.into()));
         }
     }
 }
@@ -271,15 +273,12 @@ pub(super) fn without_managed_fields(object: &Value) -> Value {
 /// equal. Equal fields do not affect ownership and usually make up most of an object. Lists are
 /// compared as a whole.
 pub(super) fn strip_equal_fields(old: &Value, new: &Value) -> (Value, Value) {
-    fn strip_maps(
-        old: &Map<String, Value>,
-        new: &Map<String, Value>,
-        skipped_key: &str,
-    ) -> (Map<String, Value>, Map<String, Value>) {
+    fn strip_maps(old: &Map, new: &Map, skipped_key: &str) -> (Map, Map) {
         let mut before = Map::new();
         let mut after = Map::new();
         for (name, a) in old.iter().filter(|(name, _)| *name != skipped_key) {
             let (a, b) = match (a, new.get(name)) {
+                (a, Some(b)) if a.is_same(b) => continue,
                 (Value::Object(a), Some(Value::Object(b))) => match strip_maps(
                     a,
                     b,
@@ -522,6 +521,13 @@ fn may_own(fields: &Value, changed: &Value) -> bool {
     let Value::Object(changed) = changed else {
         return true;
     };
+    if let Some(text) = fields.as_object().and_then(Map::as_unparsed)
+        && changed.len() <= MAX_SEARCHED_NAMES
+    {
+        return changed
+            .iter()
+            .any(|(name, changed)| text_may_own(text, name, changed));
+    }
     changed.iter().any(
         |(name, changed)| match (&fields[format!("f:{name}")], changed) {
             (Value::Null, _) => false,
@@ -535,6 +541,23 @@ fn may_own(fields: &Value, changed: &Value) -> bool {
             _ => true,
         },
     )
+}
+
+/// Like [`may_own`], for one top-level field and a trie that is still text. It looks for the keys at
+/// any depth, which errs on the safe side.
+fn text_may_own(text: &str, name: &str, changed: &Value) -> bool {
+    let key_of = |name: &str| format!("{}:", Value::from(format!("f:{name}")));
+    let key = key_of(name);
+    if !text.contains(&key) {
+        return false;
+    }
+    let is_member = ["{}", "{\".\":"]
+        .iter()
+        .any(|value| text.contains(&format!("{key}{value}")));
+    let few_names = changed
+        .as_object()
+        .filter(|names| names.len() <= MAX_SEARCHED_NAMES);
+    is_member || few_names.is_none_or(|names| names.keys().any(|name| text.contains(&key_of(name))))
 }
 
 /// Decodes, updates and encodes all entries.

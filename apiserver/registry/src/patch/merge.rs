@@ -1,6 +1,6 @@
 //! JSON merge patch (RFC 7386).
 
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Value};
 
 use super::PatchError;
 
@@ -23,7 +23,7 @@ pub fn merge(doc: &Value, patch: &Value) -> Result<Value, PatchError> {
     Ok(out)
 }
 
-fn merge_object(target: &mut Value, patch: &Map<String, Value>) {
+fn merge_object(target: &mut Value, patch: &Map) {
     if !target.is_object() {
         *target = Value::Object(Map::new());
     }
@@ -71,8 +71,8 @@ pub fn diff(old: &Value, new: &Value) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_tree::json;
     use proptest::prelude::*;
-    use serde_json::json;
 
     use super::*;
 

@@ -6,7 +6,7 @@
 use std::sync::OnceLock;
 
 use kontiki_base::object::Gvk;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::schema::messages::{
     Cardinality, Field, FieldKind, JsonShape, ListType, MessageId, MessageTable,
@@ -76,7 +76,7 @@ fn zero_fields() -> &'static [Vec<(&'static str, Value)>] {
 fn serialized_zero(field: &'static Field) -> Option<Value> {
     match (field.cardinality, singular_type(field)) {
         (Cardinality::Singular, TypeRef::Message(_)) if !field.is_pointer => {
-            Some(Value::Object(serde_json::Map::new()))
+            Some(Value::Object(kontiki_tree::Map::new()))
         }
         (Cardinality::Repeated, _) if field.keep_zero => Some(Value::Null),
         (Cardinality::Singular, TypeRef::Atomic) if field.keep_zero && field.is_pointer => {
@@ -171,7 +171,7 @@ impl<'s> TypeRef<'s> {
             (Self::Message(id), Value::Object(map)) => {
                 for (name, zero) in &zero_fields()[id.index()] {
                     if !map.contains_key(*name) {
-                        map.insert((*name).to_owned(), zero.clone());
+                        map.insert((*name).into(), zero.clone());
                     }
                 }
                 for (name, field) in map {

@@ -1,6 +1,6 @@
 //! The four PATCH formats of the Kubernetes API, and field ownership (`metadata.managedFields`).
 //!
-//! - [`json`](mod@json): JSON patch (RFC 6902).
+//! - [`json`](mod@json): JSON patch (RFC 6902). `json_operation` applies one operation.
 //! - [`merge`](mod@merge): JSON merge patch (RFC 7386).
 //! - [`strategic`](mod@strategic): strategic merge patch.
 //! - [`apply`](mod@apply): server-side apply.
@@ -12,6 +12,7 @@
 pub mod apply;
 pub mod field_set;
 pub mod json;
+mod json_operation;
 pub mod managed;
 pub mod merge;
 pub mod merge_schema;
@@ -92,8 +93,8 @@ impl PatchError {
 }
 
 /// Returns the name that Go's JSON decoder uses for the type of a value.
-fn go_json_type(value: &serde_json::Value) -> &'static str {
-    use serde_json::Value;
+fn go_json_type(value: &kontiki_tree::Value) -> &'static str {
+    use kontiki_tree::Value;
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",
@@ -105,11 +106,11 @@ fn go_json_type(value: &serde_json::Value) -> &'static str {
 }
 
 /// Formats a value like Go's `%v`, to match kube-apiserver's error messages.
-fn go_format(value: &serde_json::Value) -> String {
-    use serde_json::Value;
+fn go_format(value: &kontiki_tree::Value) -> String {
+    use kontiki_tree::Value;
     match value {
         Value::Null => "<nil>".into(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => text.to_string(),
         Value::Array(list) => format!(
             "[{}]",
             list.iter().map(go_format).collect::<Vec<_>>().join(" ")
@@ -133,8 +134,8 @@ fn go_format(value: &serde_json::Value) -> String {
 #[cfg(test)]
 mod tests {
     use kontiki_base::object::Gvk;
+    use kontiki_tree::{Value, json};
     use proptest::prelude::*;
-    use serde_json::{Value, json};
 
     use super::*;
 

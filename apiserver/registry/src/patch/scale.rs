@@ -1,7 +1,7 @@
 //! Field ownership through the `scale` subresource: the managers that own an object's replicas
 //! field also own `spec.replicas` of its Scale.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::field_set::{FieldSet, PathElement};
 use super::managed::{self, ManagerEntry, Managers};
@@ -13,7 +13,7 @@ fn field_set_of(path: &[impl AsRef<str>]) -> FieldSet {
     set.insert(
         &path
             .iter()
-            .map(|name| PathElement::Field(name.as_ref().to_owned()))
+            .map(|name| PathElement::Field(name.as_ref().into()))
             .collect::<Vec<_>>(),
     );
     set

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use kontiki_base::limits;
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Text, Value};
 
 use super::field_set::{FieldSet, FieldSetNode, OrderedValue, PathElement, format_path};
 use super::merge_schema::{MergeStrategy, TypeRef};
@@ -33,7 +33,7 @@ fn child_type<'s>(ty: TypeRef<'s>, name: &str) -> TypeRef<'s> {
     ty.child(name).unwrap_or(TypeRef::Schemaless)
 }
 
-fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+fn entries(value: &Value) -> impl Iterator<Item = (&Text, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
@@ -61,12 +61,12 @@ fn path_element(
         ListType::Atomic => PathElement::Index(index as i64),
         ListType::Set => PathElement::Item(OrderedValue(item.clone())),
         ListType::Map(names) => {
-            let mut keys: Vec<(String, OrderedValue)> = names
+            let mut keys: Vec<(Text, OrderedValue)> = names
                 .iter()
                 .filter_map(|name| {
                     let given = item.get(name).filter(|v| !v.is_null()).cloned();
                     Some((
-                        name.clone(),
+                        name.into(),
                         OrderedValue(given.or_else(|| element.key_default(name))?),
                     ))
                 })
@@ -181,7 +181,7 @@ pub(super) fn to_field_set(ty: TypeRef<'_>, value: &Value) -> FieldSet {
     match strategy_for(ty, value) {
         MergeStrategy::Atomic | MergeStrategy::Dynamic => FieldSet::default(),
         MergeStrategy::Object => {
-            let field = |(name, inner): (&String, &Value)| {
+            let field = |(name, inner): (&Text, &Value)| {
                 let child = child_type(ty, name);
                 // Map keys are members in their own right, and so are fields without children.
                 let is_member =
@@ -240,7 +240,7 @@ fn compare_children(
     match strategy {
         MergeStrategy::Atomic | MergeStrategy::Dynamic => return None,
         MergeStrategy::Object => {
-            let mut add = |name: &String, old, new| {
+            let mut add = |name: &Text, old, new| {
                 let key = PathElement::Field(name.clone());
                 out.add(&key, child_type(ty, name), old, new);
             };
@@ -293,6 +293,9 @@ impl ChangedChildren {
         old: Option<&Value>,
         new: Option<&Value>,
     ) {
+        if old.zip(new).is_some_and(|(old, new)| old.is_same(new)) {
+            return;
+        }
         let children = compare_children(ty, old, new);
         let is_modified =
             children.is_none() && old.zip(new).is_some_and(|(a, b)| !values_equal(a, b));
@@ -338,7 +341,7 @@ pub(super) fn merge(ty: TypeRef<'_>, live: &Value, config: &Value) -> Value {
         MergeStrategy::Atomic | MergeStrategy::Dynamic => config.clone(),
         MergeStrategy::Object => {
             let untouched = entries(live).filter(|(name, _)| config.get(name).is_none());
-            let mut out: Map<String, Value> = untouched
+            let mut out: Map = untouched
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect();
             for (name, value) in entries(config) {
@@ -350,12 +353,15 @@ pub(super) fn merge(ty: TypeRef<'_>, live: &Value, config: &Value) -> Value {
             }
             Value::Object(out)
         }
-        MergeStrategy::List(list_type) => Value::Array(merge_lists(
-            &list_type,
-            ty.element(),
-            items(Some(live)),
-            items(Some(config)),
-        )),
+        MergeStrategy::List(list_type) => Value::Array(
+            merge_lists(
+                &list_type,
+                ty.element(),
+                items(Some(live)),
+                items(Some(config)),
+            )
+            .into(),
+        ),
     }
 }
 
@@ -457,7 +463,7 @@ pub(super) fn remove(ty: TypeRef<'_>, value: &Value, paths: &FieldSet) -> Value 
                     None => item.clone(),
                 });
             }
-            Value::Array(out)
+            Value::Array(out.into())
         }
         _ => value.clone(),
     }

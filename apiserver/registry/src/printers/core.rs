@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::format::{
     NONE, UNKNOWN, UNSET, age, container_images, container_names, find_condition,
@@ -332,7 +332,7 @@ const NAMESPACE: Printer = Printer {
 };
 
 fn entry_count(obj: &Value, field: &str) -> usize {
-    map_at(obj, &[field]).map_or(0, serde_json::Map::len)
+    map_at(obj, &[field]).map_or(0, kontiki_tree::Map::len)
 }
 
 const SECRET: Printer = Printer {

@@ -1,7 +1,7 @@
 //! Table printing for custom resources, from the JSONPath expressions in a CRD's
 //! `additionalPrinterColumns`.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{IncludeObject, NAME, NAME_DESCRIPTION, build_table, partial_metadata};
 use crate::printers::format::name;

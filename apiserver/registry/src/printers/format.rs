@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::duration;
 use crate::json::{at, list_at, str_at};
@@ -42,7 +42,7 @@ pub(super) fn text_or<'a>(obj: &'a Value, path: &[&str], fallback: &'a str) -> &
 pub(super) fn format_scalar(v: &Value) -> String {
     match v {
         Value::Null => String::new(),
-        Value::String(s) => s.clone(),
+        Value::String(s) => s.to_string(),
         other => other.to_string(),
     }
 }

@@ -1,6 +1,6 @@
 //! The table printer for HorizontalPodAutoscalers, in both `autoscaling/v1` and v2.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::format::{
     NONE, UNKNOWN, UNSET, age, format_quantity, format_scalar_or, int_or_zero, name,

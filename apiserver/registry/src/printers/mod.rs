@@ -21,7 +21,7 @@ mod storage;
 mod workload;
 
 use kontiki_base::object::Gvk;
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use crate::partial_json::Fields;
 
@@ -130,7 +130,7 @@ const CREATED: Column = Column {
 
 /// Builds a row of cells from values that convert to JSON.
 macro_rules! row {
-    ($($cell:expr),* $(,)?) => { vec![$(serde_json::Value::from($cell)),*] };
+    ($($cell:expr),* $(,)?) => { vec![$(kontiki_tree::Value::from($cell)),*] };
 }
 use row;
 
@@ -311,7 +311,7 @@ fn build_table(list_meta: Value, definitions: Value, rows: Vec<Value>) -> Value 
 
 fn table_row(gvk: &Gvk, object: &Value, cells: Vec<Value>, include: IncludeObject) -> Value {
     let mut row = Map::new();
-    row.insert("cells".into(), Value::Array(cells));
+    row.insert("cells".into(), Value::Array(cells.into()));
     if let Some(condition) = is_pod(gvk).then(|| pod::row_condition(object)).flatten() {
         row.insert("conditions".into(), json!([condition]));
     }

@@ -1,6 +1,6 @@
 //! Table printers for the `networking`, `discovery` and `coordination` API groups.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::format::{
     NONE, age, format_scalar, format_selector, join, join_with_more_or_unset,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::format::{
     NONE, age, find_condition, int_or_zero, is_being_deleted, is_condition_true, name,

@@ -1,7 +1,7 @@
 //! Table printers for RBAC, certificates, scheduling, RuntimeClasses, admission, flow control,
 //! CRDs, APIServices, storage versions and resource metrics.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::format::{
     NONE, UNKNOWN, UNSET, age, creation_timestamp, find_condition, format_labels, format_quantity,
@@ -474,7 +474,7 @@ fn format_usage(obj: &Value, resource: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Table printers for the `storage` API group and for Dynamic Resource Allocation (DRA).
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::format::{
     NONE, UNSET, age, is_being_deleted, join, name, non_empty_or, strings_at, text_or,

@@ -1,6 +1,6 @@
 //! Table printers for the `apps`, `batch`, `autoscaling` and `policy` API groups.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::format::{
     NONE, UNSET, age, container_images, container_names, format_labels, format_scalar_or,

@@ -5,7 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_base::object::Gvk;
 use kontiki_machinery::duration;
-use serde_json::{Map, Number, Value};
+use kontiki_tree::{Map, Number, Text, Value};
 
 use super::wire::{BYTES, FIXED32, FIXED64, VARINT};
 use super::{DecodeError, MAGIC, MAX_DEPTH, MAX_VALUES};
@@ -241,7 +241,7 @@ impl Decoder {
         message: &'static Message,
         bytes: &[u8],
         depth: u32,
-        out: &mut Map<String, Value>,
+        out: &mut Map,
     ) -> Result<()> {
         self.budget
             .charge_objects(1)
@@ -251,7 +251,7 @@ impl Decoder {
             let Some(field) = message.field(number) else {
                 if self.is_typed {
                     self.charge_value()?;
-                    out.insert(format!("#{number}"), true.into());
+                    out.insert(format!("#{number}").into(), true.into());
                 }
                 continue;
             };
@@ -261,7 +261,7 @@ impl Decoder {
                 Cardinality::Repeated => {
                     let list = out
                         .entry(field.json_name)
-                        .or_insert_with(|| Value::Array(Vec::new()));
+                        .or_insert_with(|| Value::Array(Default::default()));
                     let Value::Array(list) = list else { continue };
                     self.repeated(field, &wire, depth, list)?;
                 }
@@ -289,10 +289,13 @@ impl Decoder {
         field: &'static Field,
         wire: &WireValue<'_>,
         depth: u32,
-        out: &mut Map<String, Value>,
+        out: &mut Map,
     ) -> Result<()> {
         let FieldKind::Msg(id) = field.kind else {
-            out.insert(field.json_name.into(), decode_scalar(field, wire)?);
+            out.insert(
+                Text::new_static(field.json_name),
+                decode_scalar(field, wire)?,
+            );
             return Ok(());
         };
         let bytes = bytes_of(field, wire)?;
@@ -309,7 +312,7 @@ impl Decoder {
             }
             _ => {
                 let value = self.message(id, bytes, depth + 1)?;
-                out.insert(field.json_name.into(), value);
+                out.insert(Text::new_static(field.json_name), value);
                 Ok(())
             }
         }
@@ -344,13 +347,13 @@ impl Decoder {
         field: &'static Field,
         wire: &WireValue<'_>,
         depth: u32,
-    ) -> Result<(String, Value)> {
-        let mut key = String::new();
+    ) -> Result<(Text, Value)> {
+        let mut key = Text::default();
         let mut value = None;
         let mut reader = Reader(bytes_of(field, wire)?);
         while let Some((number, wire)) = reader.next_field()? {
             match (number, &wire) {
-                (1, WireValue::Bytes(b)) => utf8(b, field.json_name)?.clone_into(&mut key),
+                (1, WireValue::Bytes(b)) => key = utf8(b, field.json_name)?.into(),
                 (2, _) => {
                     value = Some(match field.kind {
                         FieldKind::Msg(id) => {
@@ -376,7 +379,7 @@ impl Decoder {
         &mut self,
         message: &'static Message,
         depth: u32,
-        out: &mut Map<String, Value>,
+        out: &mut Map,
     ) -> Result<()> {
         for field in &message.fields {
             if field.is_inline || field.cardinality != Cardinality::Singular {
@@ -384,7 +387,10 @@ impl Decoder {
                     && field.keep_zero
                     && !out.contains_key(field.json_name)
                 {
-                    out.insert(field.json_name.into(), Value::Array(Vec::new()));
+                    out.insert(
+                        Text::new_static(field.json_name),
+                        Value::Array(Default::default()),
+                    );
                 }
                 continue;
             }
@@ -405,12 +411,12 @@ impl Decoder {
                 {
                     let value = self.message(id, &[], depth + 1)?;
                     if field.keep_zero || !self.is_unset(field, &value) {
-                        out.insert(field.json_name.into(), value);
+                        out.insert(Text::new_static(field.json_name), value);
                     }
                 }
                 (None, FieldKind::Bytes | FieldKind::Msg(_)) => {}
                 (None, kind) if field.keep_zero && !field.is_pointer => {
-                    out.insert(field.json_name.into(), zero_value(kind));
+                    out.insert(Text::new_static(field.json_name), zero_value(kind));
                 }
                 _ => {}
             }
@@ -486,7 +492,7 @@ impl Decoder {
         depth: u32,
     ) -> Result<Value> {
         let mut ints = [0i64; 3];
-        let mut text = String::new();
+        let mut text = "";
         let mut list = Vec::new();
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next_field()? {
@@ -503,7 +509,7 @@ impl Decoder {
                     ints[(number as usize).min(2)] = *n as i64
                 }
                 (WireValue::Bytes(b), FieldKind::Str) => {
-                    utf8(b, field.json_name)?.clone_into(&mut text)
+                    text = utf8(b, field.json_name)?;
                 }
                 _ => {
                     return Err(DecodeError::WireType {
@@ -520,7 +526,7 @@ impl Decoder {
             // A client with generated types may set the string and leave out the type.
             JsonShape::IntOrString if ints[1] == 0 && text.is_empty() => (ints[2] as i32).into(),
             JsonShape::IntOrString => text.into(),
-            _ => Value::Array(list),
+            _ => Value::Array(list.into()),
         })
     }
 }

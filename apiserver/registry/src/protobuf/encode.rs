@@ -1,4 +1,4 @@
-//! Encodes JSON as protobuf in one pass, from a tree or directly from text.
+//! Encodes JSON as protobuf in one pass, without building a tree.
 //!
 //! With [`Presence::Explicit`], a message has only the fields that the JSON has, in the JSON's
 //! order, so that clients can tell which are set. With [`Presence::Go`], each message is then
@@ -12,12 +12,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_base::object::Gvk;
 use kontiki_machinery::duration;
+use kontiki_tree::Number;
 use serde::Deserialize as _;
 use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
 use serde_json::value::RawValue;
-use serde_json::{Number, Value};
 
 use super::wire::{put_bytes, put_double, put_int, put_length, put_message};
 use super::{EncodeError, MAGIC, MAX_DEPTH, Presence};
@@ -68,29 +68,22 @@ pub fn watch_frame(event_type: &str, gvk: &Gvk, message: &[u8]) -> Vec<u8> {
     out
 }
 
+/// Returns an error's message without its line and column, in text that no client has seen.
+fn without_position(error: &serde_json::Error) -> String {
+    let message = error.to_string();
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    message.strip_suffix(&position).unwrap_or(&message).into()
+}
+
 /// Encodes JSON text as Go would, if the keys of its maps are sorted, as in every stored object.
 pub fn encode_text(id: MessageId, json: &[u8]) -> Result<Vec<u8>, EncodeError> {
-    let mut parser = serde_json::Deserializer::from_slice(json);
-    encode_as_go(id, &mut parser, Vec::with_capacity(json.len()))
-}
-
-/// Encodes a value as Go would. Go sorts the keys of maps, and so does [`Value`].
-pub(super) fn encode_message(id: MessageId, value: &Value) -> Result<Vec<u8>, EncodeError> {
-    encode_as_go(id, value, Vec::new())
-}
-
-fn encode_as_go<'de>(
-    id: MessageId,
-    json: impl Deserializer<'de>,
-    out: Vec<u8>,
-) -> Result<Vec<u8>, EncodeError> {
-    let mut encoder = Encoder::new(Presence::Go, out);
-    match encoder.put_fields(id, json) {
+    let mut encoder = Encoder::new(Presence::Go, Vec::with_capacity(json.len()));
+    match encoder.put_fields(id, &mut serde_json::Deserializer::from_slice(json)) {
         Ok(()) => Ok(encoder.out),
         Err(_) if encoder.depth > MAX_DEPTH => Err(EncodeError::TooDeep),
         Err(cause) => Err(EncodeError::WrongType {
             path: encoder.error_path.join("."),
-            cause: format!("{:.200}", cause.to_string()),
+            cause: format!("{:.200}", without_position(&cause)),
         }),
     }
 }

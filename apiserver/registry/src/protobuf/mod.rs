@@ -13,7 +13,7 @@ pub use decode::Presence;
 pub use encode::{encode_envelope, encode_text, encode_typed, envelope_around, watch_frame};
 use kontiki_base::object::Gvk;
 use kontiki_base::{Code, limits};
-use serde_json::Value;
+use kontiki_tree::Value;
 pub(crate) use wire::put_int;
 pub use wire::{put_bytes, put_message};
 
@@ -156,7 +156,7 @@ pub fn encode_message(gvk: &Gvk, obj: &Value) -> Result<Vec<u8>, EncodeError> {
     let id = MessageTable::get()
         .find_kind(gvk)
         .ok_or_else(|| EncodeError::UnknownKind(gvk.clone()))?;
-    encode::encode_message(id, obj)
+    encode_text(id, &obj.to_json())
 }
 
 #[cfg(test)]

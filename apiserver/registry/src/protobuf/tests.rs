@@ -3,8 +3,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kontiki_tree::{Map, Value, json};
 use proptest::prelude::*;
-use serde_json::{Map, Value, json};
 
 use super::*;
 use crate::schema::messages::{
@@ -268,7 +268,7 @@ impl MessageGenerator<'_> {
         }
     }
 
-    fn fields(&mut self, message: &'static Message, depth: u32, out: &mut Map<String, Value>) {
+    fn fields(&mut self, message: &'static Message, depth: u32, out: &mut Map) {
         for field in &message.fields {
             if let (true, FieldKind::Msg(id)) = (field.is_inline, field.kind) {
                 self.fields(self.table.message(id), depth + 1, out);
@@ -375,7 +375,7 @@ proptest! {
                 table,
             }
             .message(id, 0);
-            let bytes = encode::encode_message(id, &object).unwrap();
+            let bytes = encode_text(id, &object.to_json()).unwrap();
             prop_assert_eq!(
                 decode::decode_message(id, &bytes).unwrap(),
                 object,

@@ -1,7 +1,7 @@
 //! Advice for a request that RBAC denied (`kontiki why forbidden`): the bindings that almost allow
 //! it, and the smallest role that would allow it.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::rule::PolicyRule;
 use crate::authz::{Target, User};
@@ -348,7 +348,7 @@ impl RbacObjects {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
     use crate::rbac::bootstrap_objects;

@@ -1,7 +1,7 @@
 //! The default RBAC roles and bindings of a new cluster (upstream's `bootstrappolicy`), from
 //! `data/schema.txt`.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{GROUP, Kind, PolicyRule};
 use crate::schema::source::{self, Entry};

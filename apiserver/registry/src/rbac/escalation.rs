@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::rule::{PolicyRule, go_quote_list};
 use super::{GROUP, Kind, Policy};

@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 pub use defaults::{BootstrapObject, bootstrap_objects};
 pub use escalation::{EscalationError, Grant, check_escalation};
+use kontiki_tree::Value;
 pub use rule::PolicyRule;
-use serde_json::Value;
 
 use crate::authz::{Decision, Target, User};
 use crate::json::{go_quote, list_at, str_at};

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::authz::Target;
 use crate::json::{list_at, str_at};
@@ -260,7 +260,7 @@ pub fn pv_uses_secret(volume: &Value, namespace: &str, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

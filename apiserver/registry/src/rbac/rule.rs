@@ -1,6 +1,6 @@
 //! RBAC policy rules: whether a rule allows a request, and whether it covers another rule.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::authz::Target;
 use crate::json::{go_quote, list_at};

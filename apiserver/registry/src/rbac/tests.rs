@@ -1,8 +1,8 @@
 //! Tests RBAC decisions against a naive model, their exact reasons, and privilege escalation
 //! prevention.
 
+use kontiki_tree::json;
 use proptest::prelude::*;
-use serde_json::json;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! [`Strategy`]: the hooks and policies through which a kind customizes create, update and delete.
 //! The strategy of each built-in kind is defined in [`crate::strategy`].
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::Errors;
 use crate::validation::names::NameRule;

@@ -1,6 +1,6 @@
 //! The values that absent fields have in Kubernetes' Go types.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::SchemaType;
 use super::messages::{Cardinality, Field};

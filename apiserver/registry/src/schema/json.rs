@@ -4,8 +4,8 @@
 use std::cell::RefCell;
 use std::fmt;
 
+use kontiki_tree::{Map, Number, Text, Value};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Number, Value};
 
 use super::budget::Budget;
 use crate::field::MAX_PATH_BYTES;
@@ -150,11 +150,6 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
         Ok(Value::String(v.into()))
     }
 
-    fn visit_string<E: Error>(self, v: String) -> Result<Value, E> {
-        self.state.budget.charge_string(&v).map_err(E::custom)?;
-        Ok(Value::String(v))
-    }
-
     fn visit_unit<E: Error>(self) -> Result<Value, E> {
         Ok(Value::Null)
     }
@@ -176,7 +171,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
                 .map_err(A::Error::custom)?;
             out.push(v);
         }
-        Ok(Value::Array(out))
+        Ok(Value::Array(out.into()))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
@@ -185,7 +180,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
             .charge_objects(1)
             .map_err(A::Error::custom)?;
         let mut out = Map::new();
-        while let Some(key) = map.next_key::<String>()? {
+        while let Some(key) = map.next_key::<Text>()? {
             self.state
                 .budget
                 .charge_string(&key)
@@ -206,7 +201,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

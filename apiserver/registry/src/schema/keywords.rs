@@ -1,6 +1,6 @@
 //! Accessors for the keywords of an OpenAPI schema node that both structural schemas and CEL read.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 /// Returns the schema of a field: its entry in `properties`, or else `additionalProperties`.
 pub(crate) fn field_schema<'a>(node: &'a Value, key: &str) -> Option<&'a Value> {

@@ -27,8 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use kontiki_base::object::Gvk;
-pub use normalize::{NormalizeError, normalize_and_prune};
-use serde_json::Value;
+use kontiki_tree::Value;
+pub use normalize::{NormalizeError, normalize_and_prune, normalize_changes};
 
 use self::messages::{Cardinality, Field, FieldKind, JsonShape, Message, MessageTable};
 
@@ -99,6 +99,8 @@ impl Eq for StructRef {}
 pub struct StructSchema {
     /// The name of the schema, such as `io.k8s.api.core.v1.PodSpec`.
     pub name: &'static str,
+    /// The last segment of the name, such as `PodSpec`.
+    short_name: &'static str,
     pub fields: BTreeMap<String, SchemaType>,
     /// Fields that are not serialized when they are empty, zero or false (non-pointer Go fields
     /// with `omitempty`).
@@ -110,7 +112,7 @@ pub struct StructSchema {
 impl StructSchema {
     /// Returns the last segment of the name, such as `PodSpec`.
     pub fn short_name(&self) -> &str {
-        self.name.rsplit('.').next().unwrap_or(self.name)
+        self.short_name
     }
 }
 
@@ -204,6 +206,7 @@ pub fn references(value: &Value) -> Vec<&str> {
 fn json_view(message: &'static Message) -> StructSchema {
     let mut schema = StructSchema {
         name: &message.openapi_name,
+        short_name: message.openapi_name.rsplit('.').next().unwrap_or_default(),
         fields: BTreeMap::new(),
         omit_empty: BTreeSet::new(),
         implied: BTreeMap::new(),

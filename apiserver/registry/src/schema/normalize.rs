@@ -8,12 +8,12 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
 use kontiki_base::object::Gvk;
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Value};
 
 use super::json::{self, MAX_REPORTED_FIELDS};
 use super::{SchemaType, StructSchema, schema_of, struct_schema};
 use crate::field::MAX_PATH_BYTES;
-use crate::json::{abbreviate, go_quote};
+use crate::json::{NULL, abbreviate, go_quote};
 use crate::quantity::{Quantity, QuantityError};
 use crate::time;
 
@@ -41,6 +41,16 @@ pub enum NormalizeError {
 /// Normalizes an object against the schema of a built-in kind, and returns the paths of the unknown
 /// fields that were pruned. For a kind without a built-in schema, only the metadata is normalized.
 pub fn normalize_and_prune(gvk: &Gvk, object: &mut Value) -> Result<Vec<String>, NormalizeError> {
+    normalize_changes(gvk, object, &NULL)
+}
+
+/// Like [`normalize_and_prune`], for an object that was derived from the `stored` one. The parts
+/// that they share are already normal, and stay shared.
+pub fn normalize_changes(
+    gvk: &Gvk,
+    object: &mut Value,
+    stored: &Value,
+) -> Result<Vec<String>, NormalizeError> {
     let Some(schema) = schema_of(gvk) else {
         return normalize_object_meta(object, &json::LazyPath::Root);
     };
@@ -50,6 +60,7 @@ pub fn normalize_and_prune(gvk: &Gvk, object: &mut Value) -> Result<Vec<String>,
     normalizer.visit_struct(
         schema,
         object,
+        stored,
         &DecodePath {
             parent: None,
             step: PathStep::Root,
@@ -78,6 +89,7 @@ pub fn normalize_object_meta(
     normalizer.visit_struct(
         schema,
         metadata,
+        &NULL,
         &DecodePath {
             parent: None,
             step: PathStep::Root,
@@ -169,6 +181,7 @@ impl Normalizer {
         &mut self,
         schema: &StructSchema,
         object: &mut Value,
+        stored: &Value,
         path: &DecodePath<'_>,
     ) -> Result<(), NormalizeError> {
         let map = match object {
@@ -184,7 +197,7 @@ impl Normalizer {
         let struct_name = schema.short_name();
         let mut keys_to_remove = Vec::new();
         for (key, value) in map.iter_mut() {
-            match schema.fields.get(key) {
+            match schema.fields.get(key.as_str()) {
                 None => {
                     if self.unknown_paths.len() < MAX_REPORTED_FIELDS {
                         self.unknown_paths.push(
@@ -196,8 +209,9 @@ impl Normalizer {
                 }
                 Some(_) if value.is_null() => keys_to_remove.push(key.clone()),
                 Some(field) => {
-                    self.visit_value(field, value, &path.child(PathStep::Field(key), struct_name))?;
-                    if is_zero(value) && schema.omit_empty.contains(key) {
+                    let path = path.child(PathStep::Field(key), struct_name);
+                    self.visit_value(field, value, &stored[key], &path)?;
+                    if is_zero(value) && schema.omit_empty.contains(key.as_str()) {
                         keys_to_remove.push(key.clone());
                     }
                 }
@@ -222,7 +236,7 @@ impl Normalizer {
             .and_then(|(name, _)| struct_schema(name));
         if let Some(schema) = schema.filter(|_| value.is_object()) {
             let reported = self.unknown_paths.len();
-            self.visit_struct(schema, value, path)?;
+            self.visit_struct(schema, value, &NULL, path)?;
             self.unknown_paths.truncate(reported);
         }
         Ok(())
@@ -232,12 +246,16 @@ impl Normalizer {
         &mut self,
         field_type: &SchemaType,
         current: &mut Value,
+        stored: &Value,
         path: &DecodePath<'_>,
     ) -> Result<(), NormalizeError> {
+        if current.is_same(stored) {
+            return Ok(());
+        }
         match (field_type, &mut *current) {
             (SchemaType::Any, _) => Ok(()),
             (SchemaType::Struct(target), _) => match target.schema() {
-                Some(schema) => self.visit_struct(schema, current, path),
+                Some(schema) => self.visit_struct(schema, current, stored, path),
                 None => self.visit_union(&target.name, current, path),
             },
             (SchemaType::Map(element_type), Value::Object(map)) => {
@@ -246,6 +264,7 @@ impl Normalizer {
                     self.visit_value(
                         element_type,
                         value,
+                        &stored[key],
                         &path.child(PathStep::Key(key), path.struct_name),
                     )?;
                 }
@@ -257,6 +276,7 @@ impl Normalizer {
                     self.visit_value(
                         element_type,
                         value,
+                        &stored[i],
                         &path.child(PathStep::Index(i), path.struct_name),
                     )?;
                 }
@@ -288,7 +308,7 @@ fn replace_null_with_zero(field_type: &SchemaType, value: &mut Value) {
             SchemaType::Integer(_) | SchemaType::Number => 0.into(),
             SchemaType::Boolean => false.into(),
             SchemaType::Struct(_) | SchemaType::Map(_) => Value::Object(Map::new()),
-            SchemaType::List(_) => Value::Array(Vec::new()),
+            SchemaType::List(_) => Value::Array(Default::default()),
             _ => Value::Null,
         };
     }
@@ -346,7 +366,7 @@ fn canonical_base64(text: &str) -> Result<Value, NormalizeError> {
 }
 
 fn canonical_quantity(s: &str) -> Result<Value, NormalizeError> {
-    Ok(Value::String(Quantity::parse(s)?.to_string()))
+    Ok(Quantity::parse(s)?.to_string().into())
 }
 
 fn base64_offset(e: &base64::DecodeError, text: &str) -> usize {
@@ -414,7 +434,7 @@ fn go_type(field_type: &SchemaType) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 
@@ -451,7 +471,7 @@ mod tests {
 
     #[test]
     fn unknown_field_reports_are_capped() {
-        let fields: Map<String, Value> = (0..2 * MAX_REPORTED_FIELDS)
+        let fields: Map = (0..2 * MAX_REPORTED_FIELDS)
             .map(|i| (format!("x{i}"), Value::from(i)))
             .collect();
         let mut object = Value::Object(fields);

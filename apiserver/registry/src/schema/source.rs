@@ -19,7 +19,7 @@
 use std::sync::LazyLock;
 
 use kontiki_base::object::Gvk;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 static ENTRIES: LazyLock<Vec<Entry>> = LazyLock::new(|| {
     let mut entries: Vec<Entry> = Vec::new();

@@ -5,7 +5,7 @@
 //! [`Budget`] bounds what aliases expand to.
 
 use kontiki_base::yaml::{ScanError, resolve_yaml_1_1, scan};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::budget::Budget;
 use super::json::{self, Parsed};
@@ -59,9 +59,9 @@ fn apply_merge_keys(value: &mut Value) {
         Value::Object(entries) => {
             entries.values_mut().for_each(apply_merge_keys);
             let sources = match entries.remove("<<") {
-                Some(Value::Array(list)) if list.iter().all(Value::is_object) => list,
+                Some(Value::Array(list)) if list.iter().all(Value::is_object) => list.into_vec(),
                 Some(mapping @ Value::Object(_)) => vec![mapping],
-                other => return entries.extend(other.map(|value| ("<<".to_owned(), value))),
+                other => return entries.extend(other.map(|value| ("<<", value))),
             };
             for source in sources {
                 let Value::Object(source) = source else {
@@ -208,7 +208,7 @@ mod tests {
         let body = "a: &a {mode: 0400, b: no}\nc: {<<: [*a, {b: 1, d: 2}], mode: '0400'}";
         assert_eq!(
             parse(body.as_bytes()).unwrap().value,
-            serde_json::json!({
+            kontiki_tree::json!({
                 "a": {"mode": 256, "b": false},
                 "c": {"mode": "0400", "b": false, "d": 2},
             })

@@ -4,7 +4,7 @@
 //! decides on a broader request.
 
 use kontiki_machinery::selector::Op;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{LabelSelector, check_length, format_object, parse_terms};
 use crate::json::{list_at, str_at};

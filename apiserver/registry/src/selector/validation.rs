@@ -68,13 +68,13 @@ fn validate_values(Requirement { key, op, values }: &Requirement) -> Result<(), 
     match op {
         Op::In | Op::NotIn if values.is_empty() => errors.invalid(
             &path,
-            serde_json::json!([]),
+            kontiki_tree::json!([]),
             "for 'in', 'notin' operators, values set can't be empty",
         ),
         Op::Exists | Op::DoesNotExist if !values.is_empty() => {
             errors.invalid(
                 &path,
-                serde_json::json!(values),
+                kontiki_tree::json!(values),
                 "values set must be empty for exists and does not exist",
             );
         }

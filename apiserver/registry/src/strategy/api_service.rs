@@ -1,6 +1,6 @@
 //! The strategy and validation for APIServices, which register aggregated APIs.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{STATUS_WRITES_METADATA, Strategy};
 use crate::field::{Errors, Path};

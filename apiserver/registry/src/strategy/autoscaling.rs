@@ -1,6 +1,6 @@
 //! Strategies and validation for HorizontalPodAutoscalers.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{GenerationPolicy, STATUS_WRITES_METADATA, Strategy, conversion};
 use crate::defaults;

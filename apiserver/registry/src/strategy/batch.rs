@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kontiki_machinery::cron;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{
     DEFAULT_STRATEGY, DefaultGcPolicy, GenerationPolicy, SelectableField, StatusMetadataPolicy,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use base64::Engine as _;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{STATUS_WRITES_METADATA, SelectableField, Strategy};
 use crate::field::{Errors, Path};

@@ -1,6 +1,6 @@
 //! Strategies and validation for ConfigMaps, Secrets and ServiceAccounts.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{DEFAULT_STRATEGY, SelectableField, Strategy};
 use crate::defaults;

@@ -2,7 +2,7 @@
 //! HorizontalPodAutoscalers.
 
 use kontiki_base::object::Gvk;
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::hpa_annotations::{
     CURRENT, TARGET, behavior_to_v1, behavior_to_v2, metrics_to_v1, metrics_to_v2,

@@ -1,6 +1,6 @@
 //! Strategies and validation for Events, in the core group and in `events.k8s.io`.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{DEFAULT_STRATEGY, DefaultGcPolicy, SelectableField, Strategy, conversion};
 use crate::field::{Errors, Path};

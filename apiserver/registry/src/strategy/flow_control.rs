@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{Strategy, WITH_SPEC_GENERATION};
 use crate::defaults;

@@ -2,7 +2,7 @@
 //!
 //! The conversions to v2 leave the format of v2 unchanged, which earlier versions of Kontiki used.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::json::{at, list_mut, remove_at, set_at};
 

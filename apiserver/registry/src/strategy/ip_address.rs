@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use kontiki_machinery::cidr;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{DEFAULT_STRATEGY, Strategy};
 use crate::field::{Errors, Path};
@@ -123,7 +123,7 @@ fn validate_service_cidr(object: &Value, errors: &mut Errors) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

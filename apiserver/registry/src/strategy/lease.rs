@@ -1,6 +1,6 @@
 //! The strategy and validation for Leases.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{DEFAULT_STRATEGY, Strategy};
 use crate::field::Errors;

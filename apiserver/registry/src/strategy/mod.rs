@@ -45,7 +45,7 @@ pub mod table;
 pub mod trust_bundle;
 pub mod workload;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::Errors;
 pub use crate::resource_type::strategy::{

@@ -1,6 +1,6 @@
 //! The strategy and validation for Namespaces.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{DEFAULT_STRATEGY, SelectableField, StatusMetadataPolicy, Strategy};
 use crate::defaults;

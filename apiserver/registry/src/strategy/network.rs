@@ -1,7 +1,7 @@
 //! Strategies and validation for Ingresses, IngressClasses and NetworkPolicies.
 
 use kontiki_machinery::cidr;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{GenerationPolicy, STATUS_WRITES_METADATA, Strategy, WITH_SPEC_GENERATION};
 use crate::defaults;

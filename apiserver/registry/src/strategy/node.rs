@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{DEFAULT_STRATEGY, SelectableField, StatusMetadataPolicy, Strategy};
 use crate::defaults;
@@ -59,7 +59,7 @@ fn sync_pod_cidrs(node: &mut Value) {
     if cidr.is_null() {
         set_at(node, &["spec", "podCIDR"], first);
     } else if cidr != first {
-        set_at(node, &["spec", "podCIDRs"], Value::Array(vec![cidr]));
+        set_at(node, &["spec", "podCIDRs"], Value::Array(vec![cidr].into()));
     }
 }
 

@@ -1,7 +1,7 @@
 //! The strategy for PodCertificateRequests. The API server checks the PKCS #10 request and the
 //! issued certificates, because this crate has no X.509 parser and no clock.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{DEFAULT_STRATEGY, SelectableField, Strategy};
 use crate::field::{Errors, Path};

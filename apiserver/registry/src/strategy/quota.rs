@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{DEFAULT_STRATEGY, RETURNS_DELETED_OBJECT, Strategy};
 use crate::defaults;

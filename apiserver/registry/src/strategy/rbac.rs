@@ -1,6 +1,6 @@
 //! Strategies and validation for RBAC objects: Roles, ClusterRoles and their bindings.
 
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::{DEFAULT_STRATEGY, Strategy};
 use crate::defaults;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::json;
+use kontiki_tree::json;
 
 use super::workload::{validate_at_most_100_percent, validate_int_or_percent};
 use super::{DEFAULT_STRATEGY, GenerationPolicy, STATUS_WRITES_METADATA, Strategy};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{DEFAULT_STRATEGY, SelectableField, StatusMetadataPolicy, Strategy};
 use crate::defaults;

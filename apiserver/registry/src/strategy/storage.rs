@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 use super::{DEFAULT_STRATEGY, GenerationPolicy, RETURNS_DELETED_OBJECT, Strategy};
 use crate::defaults;
@@ -308,7 +308,7 @@ fn is_same_node_affinity(new: &Value, old: &Value) -> bool {
 
 /// Returns the volume source of a PV spec, without `csi.controllerExpandSecretRef`.
 fn immutable_volume_source(spec: &Value) -> Value {
-    let mut source: Map<String, Value> = spec
+    let mut source: Map = spec
         .as_object()
         .into_iter()
         .flatten()

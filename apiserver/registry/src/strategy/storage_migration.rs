@@ -1,6 +1,6 @@
 //! The strategy for StorageVersionMigrations.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{DEFAULT_STRATEGY, Strategy};
 use crate::field::{Errors, Path};

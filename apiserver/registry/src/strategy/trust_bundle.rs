@@ -1,7 +1,7 @@
 //! The strategy for ClusterTrustBundles. The API server checks the certificates in a bundle,
 //! because this crate has no X.509 parser.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{DEFAULT_STRATEGY, SelectableField, Strategy};
 use crate::field::Errors;

@@ -1,7 +1,7 @@
 //! Strategies and validation for long-running workloads (Deployments, ReplicaSets, StatefulSets,
 //! DaemonSets and ReplicationControllers), PodTemplates and ControllerRevisions.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{
     DEFAULT_STRATEGY, DefaultGcPolicy, GenerationPolicy, SelectableField, StatusMetadataPolicy,
@@ -430,7 +430,7 @@ fn validate_replication_controller(obj: &Value, errors: &mut Errors) {
     spec.get("minReadySeconds").check_non_negative(errors);
     spec.get("replicas").check_non_negative(errors);
     let selector = spec.get("selector");
-    if selector.map().is_none_or(serde_json::Map::is_empty) {
+    if selector.map().is_none_or(kontiki_tree::Map::is_empty) {
         selector.required(errors, "");
     }
     let pod_template = spec.get("template");

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{OldListItems, StructuralSchema, field_path, is_unchanged, visit_schemas};
 use crate::cel::{CostBudget, EvalError, Program, Val};
@@ -424,7 +424,7 @@ fn evaluate(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Parsing of the `fieldPath` of a CEL validation rule, such as `.spec.labels['a.b']`.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::Path;
 

@@ -20,7 +20,7 @@ use std::sync::OnceLock;
 
 use kontiki_base::limits;
 use kontiki_machinery::hash::fnv64;
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 pub use self::pruning::PruneError;
 use crate::field::Errors;
@@ -218,7 +218,7 @@ pub(crate) fn list_item_key(node: &Value, item: &Value) -> Option<Value> {
             let fields = list_map_keys(node)
                 .filter(|k| !item[*k].is_null())
                 .map(|k| (k.to_owned(), item[k].clone()));
-            Some(fields.collect::<Map<_, _>>().into())
+            Some(fields.collect::<Map>().into())
         }
         _ => None,
     }

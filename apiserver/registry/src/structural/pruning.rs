@@ -2,7 +2,7 @@
 //! and fills in its defaults.
 
 use kontiki_base::limits;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{RESOURCE_META_FIELDS, preserves_unknown_fields};
 use crate::schema::json::{LazyPath, MAX_REPORTED_FIELDS};
@@ -192,7 +192,7 @@ fn approximate_size(value: &Value) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Map, json};
+    use kontiki_tree::{Map, json};
 
     use super::*;
 
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn reported_unknown_fields_are_capped() {
-        let fields: Map<String, Value> = (0..2 * MAX_REPORTED_FIELDS)
+        let fields: Map = (0..2 * MAX_REPORTED_FIELDS)
             .map(|i| (format!("x{i}"), Value::from("x")))
             .collect();
         let mut object = json!({"spec": fields});

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use kontiki_base::limits;
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Value};
 
 use super::{OldListItems, RESOURCE_META_FIELDS, StructuralSchema, is_unchanged, list_item_key};
 use crate::field::{Errors, Path, Reason};
@@ -150,7 +150,7 @@ impl Validator<'_> {
 
     fn validate_map(
         &mut self,
-        map: &Map<String, Value>,
+        map: &Map,
         old: Option<&Value>,
         node: &Value,
         location: &LazyPath<'_>,
@@ -225,7 +225,7 @@ impl Validator<'_> {
     }
 
     /// Checks that an embedded resource has an `apiVersion`, a `kind` and valid metadata.
-    fn validate_embedded_resource(&mut self, map: &Map<String, Value>, location: &LazyPath<'_>) {
+    fn validate_embedded_resource(&mut self, map: &Map, location: &LazyPath<'_>) {
         for field in ["apiVersion", "kind"] {
             if map
                 .get(field)
@@ -510,7 +510,7 @@ fn has_type(value: &Value, node: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 
@@ -722,7 +722,7 @@ mod tests {
 
     #[test]
     fn reported_errors_are_capped() {
-        let fields: Map<String, Value> = (0..2 * MAX_REPORTED_FIELDS)
+        let fields: Map = (0..2 * MAX_REPORTED_FIELDS)
             .map(|i| (format!("x{i}"), Value::from("x")))
             .collect();
         assert_eq!(

@@ -4,7 +4,7 @@
 //! An absent field is represented as `Null`, and its children can still be accessed, so validation
 //! code does not need to check each parent.
 
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Value};
 
 use super::names;
 use crate::field::{Errors, Path, excerpt};
@@ -64,7 +64,7 @@ impl<'a> FieldValue<'a> {
     }
 
     /// Returns the value as a map.
-    pub fn map(&self) -> Option<&'a Map<String, Value>> {
+    pub fn map(&self) -> Option<&'a Map> {
         self.value.as_object()
     }
 

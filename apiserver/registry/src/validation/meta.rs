@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::names::{self, NameRule};
 use crate::field::{Errors, Path, excerpt};
@@ -165,7 +165,7 @@ fn validate_finalizers(rules: MetaRules, metadata: &Value, path: &Path, errors: 
     }
     if entries.contains(&"orphan") && entries.contains(&"foregroundDeletion") {
         let message = "finalizer orphan and foregroundDeletion cannot be both set";
-        errors.invalid(path, serde_json::json!(entries), message);
+        errors.invalid(path, kontiki_tree::json!(entries), message);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Validation of PersistentVolume specs (`pkg/apis/core/validation`).
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::field_value::FieldValue;
 use super::names;
@@ -11,7 +11,7 @@ use crate::field::Errors;
 pub fn validate_pv_spec(spec: &FieldValue<'_>, errors: &mut Errors) {
     validate_access_modes(spec, "", errors);
     let capacity = spec.get("capacity");
-    let resource_count = capacity.map().map_or(0, serde_json::Map::len);
+    let resource_count = capacity.map().map_or(0, kontiki_tree::Map::len);
     if resource_count == 0 {
         capacity.required(errors, "");
     }

@@ -1,6 +1,6 @@
 //! Validates the fields of a custom resource that its `scale` subresource exposes.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::{Errors, Path};
 use crate::json::at;
@@ -48,7 +48,7 @@ pub fn validate_scale_fields(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
 use kontiki_machinery::cidr::{self, IpNet};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::admission::quota;
 use crate::json::{go_quote, is_semantically_empty, map_at, str_at};

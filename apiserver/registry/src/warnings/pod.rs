@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::storage::{warn_fractional_bytes, warn_fractional_resources, warn_volume_source};
 use super::{

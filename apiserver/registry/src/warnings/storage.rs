@@ -1,7 +1,7 @@
 //! Warnings about PVCs, PVs, volume sources, StorageClasses and CSIDrivers.
 
 use kontiki_base::local_storage::CONTROLLER_NODES_ANNOTATION;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{has_annotation, node_label_deprecation, warn_deprecated_labels_in_term};
 use crate::json::go_quote;

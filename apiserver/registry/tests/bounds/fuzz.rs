@@ -12,11 +12,11 @@ use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::{self, yaml};
 use kontiki_registry::selector::{FieldSelector, LabelSelector};
 use kontiki_registry::{json, protobuf};
+use kontiki_tree::{Value, json};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::test_runner::RngSeed;
-use serde_json::{Value, json};
 
 use crate::scaling::NOW;
 

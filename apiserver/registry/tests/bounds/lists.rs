@@ -2,7 +2,7 @@
 
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::warnings;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::scaling::{assert_linear, create};
 

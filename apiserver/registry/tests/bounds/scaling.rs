@@ -16,7 +16,7 @@ use kontiki_registry::status::Status;
 use kontiki_registry::validation::field_value::FieldValue;
 use kontiki_registry::validation::pod::resources;
 use kontiki_registry::{json, protobuf};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 pub(crate) const NOW: &str = "2026-01-01T00:00:00Z";
 
@@ -207,7 +207,8 @@ fn apply_takes_a_few_times_the_memory_of_its_configuration() {
     let chain = (0..50).fold(json!(1), |inner, _| Value::from_iter([("a", inner)]));
     let config = widget(map_of(40, |i| (format!("k{i}"), chain.clone())));
     apply(None, &config, "a").unwrap();
-    let one_copy = allocation_counter::measure(|| drop(config.clone())).bytes_max;
+    let text = config.to_string();
+    let one_copy = allocation_counter::measure(|| drop(text.parse::<Value>())).bytes_max;
     let peak = allocation_counter::measure(|| drop(apply(None, &config, "a"))).bytes_max;
     assert!(
         peak < 5 * one_copy,

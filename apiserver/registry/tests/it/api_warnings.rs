@@ -4,7 +4,7 @@
 use kontiki_base::object::Gvk;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::warnings;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::validation_cases::{apply_change, create};
 

@@ -9,7 +9,7 @@ use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use kontiki_registry::{disabled_fields, gaps, warnings};
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::validation_cases::{apply_change, create, update};
 

@@ -11,7 +11,7 @@ use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::{self, SchemaType, normalize_and_prune};
 use kontiki_registry::{printers, write_preconditions};
-use serde_json::{Map, Value, json};
+use kontiki_tree::{Map, Value, json};
 
 const NOW: &str = "2026-01-01T00:00:00Z";
 
@@ -105,7 +105,10 @@ impl Generator {
         for (field, field_type) in &node.fields {
             // Fields get sparser with depth, or generating a pod would never finish.
             if self.below(u64::from(2 + depth)) == 0 {
-                object.insert(field.clone(), self.generate_value(field_type, depth + 1));
+                object.insert(
+                    field.as_str().into(),
+                    self.generate_value(field_type, depth + 1),
+                );
             }
         }
         Value::Object(object)

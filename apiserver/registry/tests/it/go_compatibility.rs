@@ -9,7 +9,7 @@ use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::{format, pattern};
 use kontiki_registry::structural::StructuralSchema;
 use kontiki_registry::{patch, protobuf};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::validation_cases::{apply_change, create, update, update_status};
 

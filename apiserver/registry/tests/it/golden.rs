@@ -7,7 +7,7 @@ use kontiki_registry::discovery;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::selector::{FieldSelector, LabelSelector};
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 pub(super) fn parse_jsonl(text: &str) -> Vec<Value> {
     text.lines()
@@ -230,7 +230,7 @@ fn selector_parsing_and_matching_match_upstream() {
                     .split(',')
                     .filter(|l| !l.is_empty())
                     .map(|l| l.split_once('=').unwrap());
-                let labels: serde_json::Map<String, Value> =
+                let labels: kontiki_tree::Map =
                     pairs.map(|(k, v)| (k.to_string(), json!(v))).collect();
                 let obj = json!({"metadata": {"labels": labels}});
                 assert_eq!(

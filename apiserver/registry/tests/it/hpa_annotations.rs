@@ -2,7 +2,7 @@
 
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::strategy::conversion::{hpa_from_v2, hpa_to_v2};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::validation_cases::{create, update_status};
 

@@ -14,6 +14,7 @@ mod hpa_annotations;
 mod quota_usage;
 mod replay;
 mod resource_types;
+mod shared_trees;
 mod typed_decoding;
 mod upstream_rules;
 mod validation_cases;

@@ -10,13 +10,13 @@ use kontiki_registry::admission::quota::{self, Charge, ClaimContext};
 use kontiki_registry::quantity::Quantity;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::strategy::pod::qos_class;
+use kontiki_tree::{Value, json};
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 
 const IMPLICIT_GOLD: &str = "deviceclass.resource.kubernetes.io/gold";
 
 fn to_typed<T: DeserializeOwned>(object: &Value) -> T {
-    serde_json::from_value(object.clone()).unwrap()
+    kontiki_tree::from_value(object.clone()).unwrap()
 }
 
 fn admission_usage(plural: &str, object: &Value) -> BTreeMap<String, Quantity> {

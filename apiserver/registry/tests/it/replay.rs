@@ -14,7 +14,7 @@ use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::{ResourceType, Subresource};
 use kontiki_registry::status::{self, Status};
 use kontiki_registry::write_preconditions::{self, WriteDecision, WriteVerb};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::golden::{is_equivalent, parse_jsonl};
 
@@ -238,6 +238,7 @@ impl Server {
         let text = patched.to_string();
         let obj = decode_patched(
             resource_type,
+            live,
             patched,
             || text.clone(),
             &[],
@@ -386,7 +387,7 @@ fn normalize(v: &Value) -> Value {
 
 fn mask_strings(v: &mut Value) {
     match v {
-        Value::String(s) => *s = mask_volatile_text(s),
+        Value::String(s) => *s = mask_volatile_text(s).into(),
         Value::Array(a) => a.iter_mut().for_each(mask_strings),
         Value::Object(m) => m.values_mut().for_each(mask_strings),
         _ => {}

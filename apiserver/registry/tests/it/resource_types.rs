@@ -8,7 +8,7 @@ use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::{Persistence, ResourceType, Verb};
 use kontiki_registry::schema::{self, normalize_and_prune};
 use kontiki_registry::{discovery, printers};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 const NOW: &str = "2026-01-01T00:00:00Z";
 

@@ -8,7 +8,7 @@ use kontiki_base::object::Gvk;
 use kontiki_control::cluster_state::Change;
 use kontiki_control::{ClusterState, Kind, decode};
 use kontiki_registry::schema::{self, SchemaType, StructSchema};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 /// The value used for every scalar of a generated object. All structs are present, and every list
 /// and map has one element.

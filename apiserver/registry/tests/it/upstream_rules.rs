@@ -5,7 +5,7 @@ use kontiki_base::object::Gvk;
 use kontiki_registry::admission::{self, RelatedObjects};
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 use kontiki_registry::resource_table::Registry;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::validation_cases::{apply_change, create, update, with_request};
 

@@ -17,7 +17,7 @@ use kontiki_registry::decode::{FieldValidation, decode};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 const NOW: &str = "2026-01-01T00:00:00Z";
 /// A base64-encoded PEM certificate request. It replaces the placeholder `"CSR"` in the tables.

@@ -10,9 +10,9 @@ use kontiki_registry::cel;
 use kontiki_registry::cel::CostBudget;
 use kontiki_registry::cel::Program;
 use kontiki_registry::cel::Val;
+use kontiki_tree::Value;
+use kontiki_tree::json;
 use serde::Deserialize;
-use serde_json::Value;
-use serde_json::json;
 use std::collections::BTreeMap;
 
 /// The key in the user's extra fields that identifies the token in the audit log.
@@ -326,7 +326,7 @@ impl ClaimMapper {
             .collect();
         let uid = match uid.resolve(claims, budget)? {
             Value::String(uid) => uid,
-            Value::Null if uid.claim.is_none() && uid.expression.is_none() => String::new(),
+            Value::Null if uid.claim.is_none() && uid.expression.is_none() => String::new().into(),
             _ => return Err(ClaimError::NoUid),
         };
         let mut extra_values: BTreeMap<String, Vec<String>> = claims["jti"]
@@ -353,7 +353,7 @@ impl ClaimMapper {
                 .require_true("user", &user, &rule.message, budget)
         })?;
         Ok(User {
-            uid,
+            uid: uid.to_string(),
             extra: extra_values,
             ..authenticated_user(name, groups)
         })

@@ -1,6 +1,6 @@
 //! Why an ID token is rejected, or cannot be verified.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::egress::error::RemoteError;
 

@@ -16,8 +16,8 @@ use kontiki_proto::dependency::DependencyHealth;
 use kontiki_proto::dial::DialOptions;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::{list_at, str_at};
+use kontiki_tree::Value;
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use super::claim_mapping::{
     ClaimMapper, ClaimMappings, ClaimOrExpression, ClaimValidationRule, string_or_list,

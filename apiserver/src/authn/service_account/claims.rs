@@ -201,7 +201,7 @@ impl Claims {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 
@@ -270,9 +270,9 @@ mod tests {
                 "serviceaccount": { "name": "robot", "uid": "robot-uid" },
             },
         });
-        assert_eq!(serde_json::to_value(test_claims()).unwrap(), expected);
+        assert_eq!(kontiki_tree::to_value(test_claims()).unwrap(), expected);
         assert_eq!(
-            serde_json::from_value::<Claims>(expected).unwrap(),
+            kontiki_tree::from_value::<Claims>(expected).unwrap(),
             test_claims()
         );
     }

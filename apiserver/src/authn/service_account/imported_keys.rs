@@ -5,8 +5,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, DecodingKey};
 use kontiki_base::kv::KeyValue;
+use kontiki_tree::{Value, json};
 use ring::digest::{SHA256, digest};
-use serde_json::{Value, json};
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 use x509_parser::public_key::PublicKey;
 
@@ -57,7 +57,7 @@ impl ImportedKey {
         let id = encode(digest(&SHA256, der).as_ref());
         jwk["use"] = json!("sig");
         jwk["kid"] = json!(id);
-        jwk["alg"] = json!(algorithm);
+        jwk["alg"] = json!(serde_json::json!(algorithm));
         Some(Self {
             id,
             algorithm,

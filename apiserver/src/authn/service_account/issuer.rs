@@ -10,8 +10,8 @@ use bytes::Bytes;
 use kontiki_base::env::Env;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::{go_quote, str_at};
+use kontiki_tree::Value;
 use serde::Deserialize as _;
-use serde_json::Value;
 
 use super::claims::{Claims, LEEWAY_SECS, LEGACY_ISSUER, LegacyClaims, ObjectRef, Validity};
 use super::signing_keys::{ALGORITHM, KeyCache, KeySet, PublicKey};
@@ -375,7 +375,7 @@ fn dependency_state(object: &Value, identity: &ObjectIdentity, now: i64) -> Depe
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -20,10 +20,10 @@ use kontiki_base::kv::{
 };
 use kontiki_base::{KeyRange, Revision, limits};
 use kontiki_registry::status::Status;
+use kontiki_tree::{Value, json};
 use parking_lot::RwLock;
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData as _};
 use serde::Serialize;
-use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use super::imported_keys::ImportedKey;

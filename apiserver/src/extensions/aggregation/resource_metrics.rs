@@ -16,7 +16,7 @@ use kontiki_proto::node::{ContainerSample, PodSample, Sample, UsageRequest, Usag
 use kontiki_registry::aggregation::RemoteApi;
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::aggregator::Aggregator;
 use crate::error::Result;
@@ -145,6 +145,7 @@ impl Aggregator {
                 .get(header::ACCEPT)
                 .and_then(|v| v.to_str().ok())
                 .unwrap_or_default(),
+            negotiate::Protobuf::Unavailable,
         )?;
         let resource_type = self.storage.builtin_type("", "v1", plural);
         let objects = if path.name.is_empty() {

@@ -24,8 +24,8 @@ use kontiki_base::limits;
 use kontiki_registry::dynamic_admission::conversion;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use serde_json::Value;
-use serde_json::json;
+use kontiki_tree::Value;
+use kontiki_tree::json;
 use std::sync::Arc;
 
 const CONVERSION_TIMEOUT_SECS: u64 = 30;

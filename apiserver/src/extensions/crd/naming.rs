@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use kontiki_registry::json::{list_at, str_at};
 use kontiki_registry::strategy::crd::is_established;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 /// The accepted names of a CRD, and any conflict.
 #[derive(Clone, Debug, PartialEq)]

@@ -12,7 +12,7 @@ use kontiki_registry::resource_type::{Persistence, ResourceType, Subresource, Ve
 use kontiki_registry::strategy::CUSTOM_RESOURCE_STRATEGY;
 use kontiki_registry::strategy::crd::storage_version;
 use kontiki_registry::structural::StructuralSchema;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::naming;
 use crate::storage::resources::conversion_webhook::ConversionWebhook;
@@ -209,7 +209,7 @@ pub(crate) fn served_resources(crds: &[Value], previous: &ServedResources) -> Se
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use kontiki_tree::json;
 
     fn test_crd(plural: &str, kind: &str) -> Value {
         let version = |name: &str, storage: bool| {

@@ -11,12 +11,12 @@ use kontiki_registry::authz::User;
 use kontiki_registry::flow_control::dispatcher::{DispatchDecision, Dispatcher, Ticket};
 use kontiki_registry::flow_control::schema::FlowSchema;
 use kontiki_registry::status::Status;
+use kontiki_tree::Value;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use serde_json::Value;
 use tokio::sync::oneshot;
 
 use crate::error::Result;

@@ -2,7 +2,7 @@
 
 use kontiki_registry::dynamic_admission::matching::Operation;
 use kontiki_registry::resource_type::Subresource;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::error::Result;
 use crate::request::options::WriteOptions;

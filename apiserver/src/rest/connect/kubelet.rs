@@ -1,7 +1,7 @@
 //! Helpers for building requests to a node agent's kubelet API.
 
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::error::Result;
 
@@ -59,7 +59,7 @@ pub(crate) fn resolve_container(pod: &Value, requested: &str) -> Result<String> 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use kontiki_base::Code;
 use kontiki_registry::authz::{self, Decision};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::html_rewrite;
 use super::link_rewrite::LinkRewriter;
@@ -455,7 +455,7 @@ fn join_host_port(host: &str, port: u16) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

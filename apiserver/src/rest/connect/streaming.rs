@@ -14,7 +14,7 @@ use hyper::upgrade::OnUpgrade;
 use kontiki_base::Code;
 use kontiki_registry::authz::{self, Decision};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::remote_command::{CommandInput, CommandOutput};
 use super::splice::splice;

@@ -8,7 +8,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use kontiki_base::Revision;
 use kontiki_base::kv::KeyValue;
 use kontiki_proto::memory::SMALL_BYTES;
-use serde_json::Value;
+use kontiki_registry::partial_json::Fields;
+use kontiki_tree::Value;
 
 use super::encodings::Encodings;
 use super::index::IndexValue;
@@ -137,7 +138,7 @@ impl CachedObject {
     /// Parses the object. A request must have reserved memory for that.
     pub(crate) fn value(&self) -> Value {
         // Cannot fail: the constructor has already parsed these bytes.
-        serde_json::from_slice(&self.bytes).unwrap_or_default()
+        Fields::STORED_OBJECT.parse(&self.bytes).unwrap_or_default()
     }
 
     /// Returns the object without status, annotations and managed fields. The result is cached, so
@@ -382,7 +383,7 @@ pub(crate) fn encode_watch_event(event_type: &str, object: &[u8]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

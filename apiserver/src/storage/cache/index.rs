@@ -9,7 +9,7 @@ use kontiki_base::invariant::Invariant;
 use kontiki_machinery::hash::fnv64;
 use kontiki_registry::admission::allocation::{self, Allocation};
 use kontiki_registry::json::str_at;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 /// A value by which objects can be found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,7 +3,7 @@
 
 use kontiki_registry::partial_json::Fields::{self, All, ScalarsAnd};
 use kontiki_registry::strategy::table::strategy_for;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::storage::codec;
 
@@ -35,7 +35,7 @@ pub(super) fn parse(json: &[u8]) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use kontiki_registry::resource_table::Registry;
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -831,7 +831,7 @@ mod tests {
     fn index_follows_pods_to_their_nodes() {
         let pod = |name: &str, node: &str, revision| {
             let mut event = put(name, revision);
-            let pod = serde_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {}, "spec": {"nodeName": node}});
+            let pod = kontiki_tree::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {}, "spec": {"nodeName": node}});
             event.kv.value = pod.to_string().into();
             event
         };

@@ -4,7 +4,7 @@
 use kontiki_base::object::Gvk;
 use kontiki_registry::json::{map_at, str_at};
 use kontiki_registry::strategy::table::strategy_for;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 /// An object's labels and selectable fields, packed into one string.
 #[derive(Debug, Default)]
@@ -75,7 +75,7 @@ impl SelectableAttrs {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

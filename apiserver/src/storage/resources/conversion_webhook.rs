@@ -8,8 +8,8 @@ use kontiki_base::{Revision, limits};
 use kontiki_registry::dynamic_admission::client_config::{ClientConfig, ClientConfigError};
 use kontiki_registry::dynamic_admission::conversion;
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_tree::Value;
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use crate::storage::cache::change::CachedObject;
 
@@ -97,7 +97,7 @@ impl ConversionCache {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

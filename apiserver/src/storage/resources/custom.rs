@@ -8,7 +8,7 @@ use kontiki_registry::printers::custom::CustomColumns;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use kontiki_registry::structural::StructuralSchema;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::conversion_webhook::ConversionWebhook;
 use crate::error::Result;

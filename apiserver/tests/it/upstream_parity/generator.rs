@@ -2,7 +2,7 @@
 //! the fields that it knows, and nothing of Kontiki's tables.
 
 use kontiki_machinery::hash::Fnv64;
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 /// Strings that are likely to be valid in a field whose lowercase name ends with the first element.
 const PLAUSIBLE_STRINGS: &[(&str, &str)] = &[

@@ -14,7 +14,7 @@ use kontiki_machinery::hash::Fnv64;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::{protobuf, schema};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use self::generator::Generator;
 use self::report::{Report, with_uid_of};
@@ -132,7 +132,7 @@ impl Check<'_> {
         let fields = structs
             .filter_map(|schema| schema["properties"].as_object())
             .flatten();
-        self.report.known_fields = fields.map(|(name, _)| name.clone()).collect();
+        self.report.known_fields = fields.map(|(name, _)| name.to_string()).collect();
         // Stored objects of these kinds would make the servers call webhooks, or write a status.
         let is_dry_run_only = self.samples.sample(resource_type).server_writes_status
             || resource_type.group == "admissionregistration.k8s.io";

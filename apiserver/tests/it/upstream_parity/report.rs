@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::servers::Response;
 
@@ -73,7 +73,8 @@ impl Report {
         match (ours, theirs) {
             (Value::Object(a), Value::Object(b)) => {
                 for key in BTreeSet::from_iter(a.keys().chain(b.keys())) {
-                    let is_newer = path.ends_with(".spec") && !self.known_fields.contains(key);
+                    let is_newer =
+                        path.ends_with(".spec") && !self.known_fields.contains(key.as_str());
                     if !is_newer && !SERVER_CHOSEN.contains(&key.as_str()) {
                         self.diff(request, &format!("{path}.{key}"), &ours[key], &theirs[key]);
                     }

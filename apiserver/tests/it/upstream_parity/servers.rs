@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use kontiki_tree::Value;
 use kontiki_wait::until_ok;
-use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::common::{ADMIN_TOKEN, Server};

@@ -7,10 +7,10 @@ use kontiki_base::limits;
 use kontiki_registry::protobuf::Presence;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
+use kontiki_tree::{Map, Value, json};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, ReflectMessage as _};
 use prost_types::value::Kind;
-use serde_json::{Map, Value, json};
 
 use super::encode::encode;
 use super::restore::restore;
@@ -62,17 +62,13 @@ impl CustomCodec {
 
     /// Appends all fields of an object except its type and metadata. If the message cannot hold a
     /// field, returns which one and why.
-    pub(crate) fn encode(
-        &self,
-        mut object: Map<String, Value>,
-        out: &mut Vec<u8>,
-    ) -> Option<String> {
+    pub(crate) fn encode(&self, mut object: Map, out: &mut Vec<u8>) -> Option<String> {
         object.retain(|key, _| !COMMON_FIELDS.contains(&key.as_str()));
         if self.message.get_field(OTHER_FIELDS_NUMBER).is_some() {
             let is_declared = |key: &str| {
                 key != OTHER_FIELDS && self.message.get_field_by_json_name(key).is_some()
             };
-            let (declared, other): (Map<_, _>, Map<_, _>) =
+            let (declared, other): (Map, Map) =
                 object.into_iter().partition(|(key, _)| is_declared(key));
             object = declared;
             object.insert(OTHER_FIELDS.into(), other.into());
@@ -120,28 +116,24 @@ impl CustomCodec {
         if self.message.get_field(OTHER_FIELDS_NUMBER).is_some()
             && let Some(Value::Object(mut other)) = object.remove(OTHER_FIELDS)
         {
-            other.append(&mut object);
+            other.extend(object);
             object = other;
         }
         Ok(object.into())
     }
 
-    fn fields_to_json(
-        &self,
-        message: &DynamicMessage,
-        presence: Presence,
-    ) -> Result<Map<String, Value>, Error> {
+    fn fields_to_json(&self, message: &DynamicMessage, presence: Presence) -> Result<Map, Error> {
         let mut object = Map::new();
         for field in message.descriptor().fields() {
             let is_implied =
                 presence == Presence::Go && self.required_collections.contains(field.full_name());
             if message.has_field(&field) || is_implied {
                 let value = self.to_json(&message.get_field(&field), presence)?;
-                object.insert(field.json_name().to_owned(), value);
+                object.insert(field.json_name().into(), value);
             }
         }
         for unknown in message.unknown_fields() {
-            object.insert(format!("#{}", unknown.number()), true.into());
+            object.insert(format!("#{}", unknown.number()).into(), true.into());
         }
         Ok(object)
     }
@@ -166,7 +158,7 @@ impl CustomCodec {
                 let mut object = Map::new();
                 for (key, value) in entries {
                     let key = key.as_str().expect("all maps have string keys");
-                    object.insert(key.to_owned(), self.to_json(value, presence)?);
+                    object.insert(key.into(), self.to_json(value, presence)?);
                 }
                 object.into()
             }

@@ -3,10 +3,10 @@
 //! JSON can hold values that the message cannot, such as 2^32 in an `int32` field. Such a field is
 //! left out and reported, so that one object cannot fail a list or a watch of all others.
 
-use kontiki_registry::protobuf::put_message;
+use kontiki_registry::protobuf::{put_bytes, put_message};
+use kontiki_tree::{Map, Value};
 use prost::encoding as wire;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
-use serde_json::{Map, Value};
 
 use super::schema::VALUE;
 
@@ -44,7 +44,7 @@ type Written = Result<(), Unrepresentable>;
 /// Appends the fields of an object. Returns which field was left out first, and why.
 pub(super) fn encode(
     message: &MessageDescriptor,
-    object: &Map<String, Value>,
+    object: &Map,
     out: &mut Vec<u8>,
 ) -> Option<String> {
     let mut encoder = Encoder::default();
@@ -62,12 +62,7 @@ struct Encoder<'a> {
 }
 
 impl<'a> Encoder<'a> {
-    fn put_fields(
-        &mut self,
-        message: &MessageDescriptor,
-        object: &'a Map<String, Value>,
-        out: &mut Vec<u8>,
-    ) {
+    fn put_fields(&mut self, message: &MessageDescriptor, object: &'a Map, out: &mut Vec<u8>) {
         for (key, value) in object {
             let Some(field) = message.get_field_by_json_name(key) else {
                 continue;
@@ -126,7 +121,7 @@ impl<'a> Encoder<'a> {
                     Ok(())
                 })?
             }
-            (Kind::String, Value::String(text)) => wire::string::encode(number, text, out),
+            (Kind::String, Value::String(text)) => put_bytes(out, number, text.as_bytes()),
             (Kind::Bool, Value::Bool(flag)) => wire::bool::encode(number, flag, out),
             (Kind::Int32, _) => wire::int32::encode(number, &to_integer(value)?, out),
             (Kind::Int64, _) => wire::int64::encode(number, &to_integer(value)?, out),
@@ -142,7 +137,7 @@ impl<'a> Encoder<'a> {
             match value {
                 Value::Null => wire::int32::encode(NULL_VALUE, &0, out),
                 Value::Number(_) => wire::double::encode(NUMBER_VALUE, &to_double(value)?, out),
-                Value::String(text) => wire::string::encode(STRING_VALUE, text, out),
+                Value::String(text) => put_bytes(out, STRING_VALUE, text.as_bytes()),
                 Value::Bool(flag) => wire::bool::encode(BOOL_VALUE, flag, out),
                 Value::Object(map) => this.put_nested(STRUCT_VALUE, out, |this, out| {
                     this.put_entries(MEMBERS, map, out, |this, value, out| {
@@ -162,13 +157,13 @@ impl<'a> Encoder<'a> {
     fn put_entries(
         &mut self,
         number: u32,
-        map: &'a Map<String, Value>,
+        map: &'a Map,
         out: &mut Vec<u8>,
         put_value: impl Fn(&mut Self, &'a Value, &mut Vec<u8>) -> Written,
     ) -> Written {
         map.iter().try_for_each(|(key, value)| {
             self.put_nested(number, out, |this, out| {
-                wire::string::encode(ENTRY_KEY, key, out);
+                put_bytes(out, ENTRY_KEY, key.as_bytes());
                 put_value(this, value, out)
             })
         })

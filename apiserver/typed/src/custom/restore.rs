@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kontiki_registry::json::list_at;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 /// The path of a list whose edited items cannot be matched with the stored ones.
 #[derive(Debug, Default, thiserror::Error)]

@@ -9,9 +9,9 @@ use std::ops::Range;
 
 use kontiki_machinery::hash::fnv64;
 use kontiki_registry::json::{list_at, map_at};
+use kontiki_tree::Value;
 use prost_types::DescriptorProto;
 use prost_types::field_descriptor_proto::Type;
-use serde_json::Value;
 
 use crate::descriptor::{self, Count, FieldSpec, FieldType};
 use crate::names;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use kontiki_client::kube::{KubeClient, Method, StatusError, error_for_status};
 use kontiki_cluster::client::select::KubeArgs;
+use kontiki_cluster::json::{list_at, str_at};
 use kontiki_proto::api;
-use kontiki_registry::json::{list_at, str_at};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use anyhow::{Result, bail, ensure};
+use kontiki_cluster::json::str_at;
 use kontiki_proto::api;
-use kontiki_registry::json::str_at;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -6,9 +6,10 @@ use clap::Args;
 use kontiki_client::kube::{KubeClient, Method, StatusError};
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::select::KubeArgs;
+use kontiki_cluster::json::{list_at, str_at};
 use kontiki_registry::authz::{Target, User};
-use kontiki_registry::json::{list_at, str_at};
 use kontiki_registry::rbac::advice::{self, RbacObjects};
+use kontiki_tree::ToValue;
 use serde_json::{Value, json};
 
 const AGGREGATED_DISCOVERY: &str =
@@ -288,7 +289,9 @@ async fn list_rbac(kube: &KubeClient) -> Result<RbacObjects> {
                     .await?,
                 &["items"],
             )
-            .to_vec(),
+            .iter()
+            .map(ToValue::to_value)
+            .collect::<Vec<_>>(),
         )
     };
     Ok(RbacObjects {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::json::{list_at, str_at};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use kontiki_machinery::duration_flags::parse_secs;
@@ -11,7 +12,6 @@ use kontiki_proto::machine::turn::Phase;
 use kontiki_proto::machine::upgrade::State;
 use kontiki_proto::machine::upgrades_client::UpgradesClient;
 use kontiki_proto::machine::{self as pb, MachineBinary, Nothing, Upgrade, UpgradeSpec};
-use kontiki_registry::json::{list_at, str_at};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};

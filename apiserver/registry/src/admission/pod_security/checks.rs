@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::labels::{Level, Standard};
 use crate::json::{at, bool_at, go_quote, list_at, map_at, str_at};
@@ -684,7 +684,7 @@ fn check_run_as_user(pod: &VersionedPod<'_>) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kontiki_tree::Value;
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::labels::{Mode, Policy};
 use crate::json::str_at;
@@ -106,14 +106,14 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 
     #[test]
     fn exemptions_are_reported() {
         let exemptions = json!({"exemptions": {"namespaces": ["open"], "usernames": ["ops"]}});
-        let config = Config::deserialize(exemptions).unwrap();
+        let config = Config::deserialize(&exemptions).unwrap();
         let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
         let [open, other] =
             ["open", "other"].map(|name| json!({"metadata": {"name": name, "labels": labels}}));

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::{Errors, Path};
 

@@ -9,7 +9,7 @@ mod labels;
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use self::checks::Violation;
 pub use self::config::Config;
@@ -225,13 +225,13 @@ fn is_significant_update(new: &Value, old: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
     use crate::resource_table::Registry;
 
     fn namespace(labels: &[(&str, &str)]) -> Value {
-        let labels: serde_json::Map<String, Value> = labels
+        let labels: kontiki_tree::Map = labels
             .iter()
             .map(|(name, value)| (format!("pod-security.kubernetes.io/{name}"), json!(value)))
             .collect();

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use kontiki_base::object::Gvk;
 use kontiki_base::{Code, limits};
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::field_set::{FieldSet, PathElement};
 use super::managed::{self, FieldWriter, ManagerEntry, ManagerId, Managers, Operation};
 use super::{PatchError, typed};
 use crate::json::abbreviate;
-use crate::schema::normalize_and_prune;
+use crate::schema::normalize_changes;
 use crate::validation::meta::MAX_ANNOTATIONS_BYTES;
 
 /// A field that another manager owns with a different value.
@@ -214,7 +214,7 @@ fn merge_config(
     // Normalize the object as the caller will before storing it. If that fails, the caller rejects
     // the object later.
     let mut normalized = merged.clone();
-    if normalize_and_prune(writer.gvk, &mut normalized).is_err() {
+    if normalize_changes(writer.gvk, &mut normalized, live).is_err() {
         normalized.clone_from(&merged);
     }
     crate::stored_form::add_zero_values(writer.gvk, &mut normalized, live);

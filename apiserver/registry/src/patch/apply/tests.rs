@@ -1,7 +1,7 @@
 //! Tests server-side apply and updates against golden files that were recorded with the Kubernetes
 //! 1.36 libraries.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::*;
 use crate::patch::managed::{

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{Object, PATCH_DIRECTIVE, Result, list_info, merge_map};
 use crate::json::Size;
@@ -24,13 +24,13 @@ pub(super) fn merge(
 ) -> Result<Value> {
     let (info, element) = list_info(ty, field)?;
     let Value::Array(original) = original else {
-        return Ok(Value::Array(patch));
+        return Ok(Value::Array(patch.into()));
     };
     let Some(info) = info.filter(|i| i.merge) else {
         return Ok(Value::Array(if patch.is_empty() && order.is_some() {
             original
         } else {
-            patch
+            patch.into()
         }));
     };
     if original.iter().chain(&patch).any(Value::is_array) {
@@ -39,8 +39,8 @@ pub(super) fn merge(
         ));
     }
     match info.merge_key {
-        Some(key) => merge_keyed(original, patch, key, element, order, steps),
-        None => merge_scalars(original, patch, order),
+        Some(key) => merge_keyed(original.into_vec(), patch, key, element, order, steps),
+        None => merge_scalars(original.into_vec(), patch, order),
     }
 }
 
@@ -54,9 +54,16 @@ pub(super) fn merge_into_empty(
 ) -> Result<Value> {
     let has_directives = patch.iter().any(|v| v.get(PATCH_DIRECTIVE).is_some());
     if !has_directives && order.is_none() {
-        return Ok(Value::Array(patch));
+        return Ok(Value::Array(patch.into()));
     }
-    merge(Value::Array(Vec::new()), patch, ty, field, order, steps)
+    merge(
+        Value::Array(Default::default()),
+        patch,
+        ty,
+        field,
+        order,
+        steps,
+    )
 }
 
 /// Returns the formatted merge key of a patch element, or an error if it has none.
@@ -173,12 +180,15 @@ fn merge_keyed(
         .iter()
         .map(|v| optional_key(v, key).unwrap_or_default())
         .collect();
-    Ok(Value::Array(normalize_order(
-        original,
-        keys,
-        key_order.as_deref().unwrap_or(&patch_keys),
-        &server_positions,
-    )))
+    Ok(Value::Array(
+        normalize_order(
+            original,
+            keys,
+            key_order.as_deref().unwrap_or(&patch_keys),
+            &server_positions,
+        )
+        .into(),
+    ))
 }
 
 /// Removes the directives from a new element. Its nulls are kept; decoding drops them later.
@@ -210,12 +220,15 @@ fn merge_scalars(
         }
     }
     let keys = original.iter().map(go_format).collect();
-    Ok(Value::Array(normalize_order(
-        original,
-        keys,
-        key_order.as_deref().unwrap_or(&patch_keys),
-        &server_positions,
-    )))
+    Ok(Value::Array(
+        normalize_order(
+            original,
+            keys,
+            key_order.as_deref().unwrap_or(&patch_keys),
+            &server_positions,
+        )
+        .into(),
+    ))
 }
 
 /// Checks that every element of the patch is in the `$setElementOrder` list, in the same relative
@@ -232,8 +245,8 @@ fn check_order(
     }
     Err(PatchError::Unmergeable(format!(
         "The order in patch list:\n{}\n doesn't match $setElementOrder list:\n{}\n",
-        go_format(&Value::Array(patch.to_vec())),
-        go_format(&Value::Array(order_text()))
+        go_format(&Value::Array(patch.to_vec().into())),
+        go_format(&Value::Array(order_text().into()))
     )))
 }
 

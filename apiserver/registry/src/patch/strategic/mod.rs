@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_base::object::Gvk;
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Text, Value};
 
 use super::merge_schema::{TypeRef, message_name, type_of_kind};
 use super::step_budget::StepBudget;
@@ -20,9 +20,9 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM_LIST_PREFIX: &str = "$deleteFromPrimitiveList/";
 const SET_ORDER_PREFIX: &str = "$setElementOrder/";
 
-type Object = Map<String, Value>;
+type Object = Map;
 /// The lists of `$setElementOrder` directives, by field.
-type ElementOrders = BTreeMap<String, Vec<Value>>;
+type ElementOrders = BTreeMap<Text, Vec<Value>>;
 type Result<T> = std::result::Result<T, PatchError>;
 
 /// Applies a strategic merge patch to an object of a built-in kind.
@@ -51,7 +51,7 @@ pub fn strategic(doc: &Value, patch: &Value, gvk: &Gvk) -> Result<Value> {
 
 /// Removes the `$setElementOrder/<field>` directives from a patch and returns them.
 fn take_element_orders(patch: &mut Object) -> Result<ElementOrders> {
-    let keys: Vec<String> = patch
+    let keys: Vec<Text> = patch
         .keys()
         .filter(|k| k.starts_with(SET_ORDER_PREFIX))
         .cloned()
@@ -60,7 +60,7 @@ fn take_element_orders(patch: &mut Object) -> Result<ElementOrders> {
     for key in keys {
         match patch.remove(&key) {
             Some(Value::Array(order)) => {
-                orders.insert(key[SET_ORDER_PREFIX.len()..].to_owned(), order)
+                orders.insert(key[SET_ORDER_PREFIX.len()..].into(), order.into_vec())
             }
             _ => {
                 return Err(PatchError::Malformed(
@@ -115,7 +115,7 @@ fn merge_map(
 
 fn merge_field(
     original: &mut Object,
-    key: String,
+    key: Text,
     change: Value,
     ty: TypeRef<'_>,
     orders: &ElementOrders,
@@ -140,9 +140,11 @@ fn merge_field(
             steps,
         )?),
         (Some(old @ Value::Array(_)), Value::Array(change)) => {
-            lists::merge(old, change, ty, &key, order, steps)?
+            lists::merge(old, change.into_vec(), ty, &key, order, steps)?
         }
-        (None, Value::Array(change)) => lists::merge_into_empty(change, ty, &key, order, steps)?,
+        (None, Value::Array(change)) => {
+            lists::merge_into_empty(change.into_vec(), ty, &key, order, steps)?
+        }
         (_, change) => change,
     };
     original.insert(key, merged);
@@ -200,7 +202,7 @@ fn list_info<'s>(ty: TypeRef<'s>, field: &str) -> Result<(Option<&'static Field>
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -4,7 +4,7 @@ mod versions;
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{Strategy, WITH_SPEC_GENERATION, admission};
 use crate::defaults;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::{Errors, Path, Reason};
 use crate::json::{list_at, str_at};
@@ -321,7 +321,7 @@ fn schema_at_path<'s>(schema: &'s Value, path: &str) -> Result<&'s Value, PathEr
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::Errors;
 use crate::json::{list_at, semantic_eq};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::common::{self, validate_exactly_one_of, validate_named_list};
 use crate::cel::device::compile;

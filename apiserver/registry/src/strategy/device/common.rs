@@ -34,7 +34,7 @@ pub(super) fn validate_exactly_one_of<'f>(
         .iter()
         .copied()
         .filter(|field| {
-            parent.get(field).is_set() && *parent.get(field).value != serde_json::json!([])
+            parent.get(field).is_set() && *parent.get(field).value != kontiki_tree::json!([])
         })
         .collect();
     let detail = format!("exactly one of `{}` is required", fields.join("`, `"));

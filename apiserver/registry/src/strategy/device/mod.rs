@@ -20,7 +20,7 @@ mod taint;
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 pub use self::taint::set_taint_times;
 use super::{
@@ -107,7 +107,7 @@ fn allocated_devices(claim: &Value) -> BTreeSet<DeviceId> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
     use crate::field::Errors;
@@ -117,7 +117,7 @@ mod tests {
     fn error_paths(strategy: &Strategy, valid: &Value, patch: &Value) -> String {
         let mut object = valid.clone();
         let mut errors = Errors::default();
-        json_patch::merge(&mut object, patch);
+        object = crate::patch::merge(&object, patch).unwrap();
         (strategy.defaults)(&mut object);
         (strategy.validate)(&object, &mut errors);
         errors
@@ -249,7 +249,7 @@ mod tests {
             .unwrap();
         let old = allocated_claim();
         let mut claim = old.clone();
-        json_patch::merge(&mut claim["status"], patch);
+        claim["status"] = crate::patch::merge(&claim["status"], patch).unwrap();
         crate::before_write::prepare_update(
             &resource_type,
             &mut claim,

@@ -1,6 +1,6 @@
 //! Tests of request policies, binding conditions, and the device statuses of claims.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use super::{RESOURCE_CLAIM, RESOURCE_SLICE};
 use crate::field::Errors;

@@ -1,6 +1,6 @@
 //! Validation of ResourceSlices, in which a driver publishes its devices.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::common::{self, validate_exactly_one_of, validate_named_list};
 use crate::cel::device::is_semver;

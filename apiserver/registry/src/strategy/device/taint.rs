@@ -1,6 +1,6 @@
 //! Device taints, in ResourceSlices and in DeviceTaintRules.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::common::{driver_name, pool_name};
 use crate::field::Errors;
@@ -95,7 +95,7 @@ fn set_time_added(taint: &mut Value, old: &Value, now: &str) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

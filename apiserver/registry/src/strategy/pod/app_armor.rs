@@ -1,6 +1,6 @@
 //! Converts the deprecated AppArmor annotations of a new pod to `appArmorProfile` fields.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 use crate::field::{Errors, Path};
 use crate::json::{at, list_at, set_at, str_at};

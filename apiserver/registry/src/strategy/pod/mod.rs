@@ -11,7 +11,7 @@ mod subresources;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use kontiki_tree::{Value, json};
 
 pub use self::qos::qos_class;
 use super::{DEFAULT_STRATEGY, GenerationPolicy, SelectableField, StatusMetadataPolicy, Strategy};

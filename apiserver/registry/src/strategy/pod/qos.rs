@@ -1,6 +1,6 @@
 //! The quality of service (QoS) class of a pod.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::json::{at, is_semantically_empty, list_at};
 use crate::quantity::Quantity;
@@ -44,7 +44,7 @@ pub fn qos_class(pod: &Value) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

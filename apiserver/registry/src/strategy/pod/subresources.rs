@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::qos::qos_class;
 use crate::field::{Errors, Path};
@@ -241,7 +241,7 @@ fn validate_container_resize(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

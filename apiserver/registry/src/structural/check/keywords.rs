@@ -1,7 +1,7 @@
 //! Validation of schema keywords: which OpenAPI keywords a CRD may use, and which combinations of
 //! `x-kubernetes-*` extensions are valid.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::{Errors, Path};
 use crate::schema::keywords::list_map_keys;

@@ -10,7 +10,7 @@ mod structure;
 pub mod validations;
 
 use kontiki_base::limits;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{StructuralSchema, preserves_unknown_fields, pruning, validate, visit_schemas};
 use crate::field::{Errors, Path};
@@ -160,7 +160,7 @@ fn check_defaults_recursively(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 //! Types are declared once, in the tree of `properties` and `items`. The logical junctors `allOf`,
 //! `anyOf`, `oneOf` and `not` may only restrict values.
 
-use serde_json::{Value, json};
+use kontiki_tree::{Text, Value, json};
 
 use super::preserves_unknown_fields;
 use crate::field::{Errors, Path};
@@ -31,7 +31,7 @@ fn keyword_str<'v>(node: &'v Value, keyword: &str) -> &'v str {
     node[keyword].as_str().unwrap_or_default()
 }
 
-fn properties(node: &Value) -> impl Iterator<Item = (&String, &Value)> {
+fn properties(node: &Value) -> impl Iterator<Item = (&Text, &Value)> {
     node["properties"].as_object().into_iter().flatten()
 }
 
@@ -153,7 +153,7 @@ fn check_metadata(schema: &Value, level: Level, path: &Path, errors: &mut Errors
     else {
         return;
     };
-    let is_allowed = |(keyword, value): (&String, &Value)| match keyword.as_str() {
+    let is_allowed = |(keyword, value): (&Text, &Value)| match keyword.as_str() {
         "type" | "description" | "title" | "default" => true,
         "properties" => value.as_object().is_none_or(|p| {
             p.keys()

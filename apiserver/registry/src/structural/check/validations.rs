@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use kontiki_base::limits;
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::cel::check::{self, Mode};
 use crate::cel::schema::{DeclType, size_limit};
@@ -423,7 +423,7 @@ fn over_budget_message(label: &str, cost: u64, limit: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use kontiki_tree::json;
 
     use super::*;
 
@@ -592,7 +592,7 @@ mod tests {
             json!({"type": "array", "maxItems": max_items, "items": items})
         };
         let lists = |count: usize, max_items: u64| {
-            let properties: serde_json::Map<String, Value> = (0..count)
+            let properties: kontiki_tree::Map = (0..count)
                 .map(|i| (format!("l{i}"), list(max_items)))
                 .collect();
             error_messages(&json!({"type": "object", "properties": properties}), &[])

@@ -210,7 +210,7 @@ fn validate_container_common(
     );
     security::validate_container_security_context(
         &container.get("securityContext"),
-        spec.get("hostUsers").value != &serde_json::Value::Bool(false),
+        spec.get("hostUsers").value != &kontiki_tree::Value::Bool(false),
         errors,
     );
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::paths::validate_no_backsteps;
 use crate::field::Errors;

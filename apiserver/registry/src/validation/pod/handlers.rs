@@ -1,6 +1,6 @@
 //! Validation of container probes and lifecycle hooks.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::Errors;
 use crate::validation::field_value::FieldValue;

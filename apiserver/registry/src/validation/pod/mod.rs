@@ -27,7 +27,7 @@ mod windows;
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::{Text, Value};
 
 use super::field_value::FieldValue;
 use super::names::{self, NameRule};
@@ -346,7 +346,7 @@ pub fn write_diff(path: &str, new: &Value, old: &Value, out: &mut String) {
     match (new, old) {
         _ if crate::json::semantic_eq(new, old) => {}
         (Value::Object(n), Value::Object(o)) => {
-            let keys: BTreeSet<&String> = n.keys().chain(o.keys()).collect();
+            let keys: BTreeSet<&Text> = n.keys().chain(o.keys()).collect();
             for key in keys {
                 write_diff(
                     &format!("{path}.{key}"),

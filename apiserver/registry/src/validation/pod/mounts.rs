@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::paths::{validate_local_descending_path, validate_no_backsteps};
 use crate::field::Errors;

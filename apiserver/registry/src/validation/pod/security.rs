@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Map, Value};
+use kontiki_tree::{Map, Value};
 
 use super::paths::validate_local_descending_path;
 use crate::field::{Errors, Path};
@@ -237,7 +237,7 @@ pub const APP_ARMOR_ANNOTATION_PREFIX: &str = "container.apparmor.security.beta.
 /// Validates the deprecated seccomp and AppArmor annotations, which security context fields have
 /// replaced.
 pub fn validate_profile_annotations(
-    annotation_map: &Map<String, Value>,
+    annotation_map: &Map,
     spec: &FieldValue<'_>,
     path: &Path,
     errors: &mut Errors,

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::SpecOwner;
 use super::certificates::{

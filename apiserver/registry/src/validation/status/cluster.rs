@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use crate::field::{Errors, Path};
 use crate::validation::field_value::FieldValue;

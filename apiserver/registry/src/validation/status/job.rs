@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{counter_value, validate_non_negative};
 use crate::field::{Errors, Reason};

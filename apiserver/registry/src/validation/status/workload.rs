@@ -1,7 +1,7 @@
 //! Status validation for the `apps` kinds, ReplicationControllers, HorizontalPodAutoscalers and
 //! PodDisruptionBudgets.
 
-use serde_json::Value;
+use kontiki_tree::Value;
 
 use super::{counter_value, validate_non_negative};
 use crate::field::Errors;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kontiki_client::kube::Method;
-use kontiki_registry::json::list_at;
+use kontiki_cluster::json::list_at;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_base::limits;
+use kontiki_cluster::json::str_at;
 use kontiki_proto::api;
 use kontiki_proto::api::write::Write;
-use kontiki_registry::json::str_at;
 use serde_json::Value;
 
 use super::args::UndoArgs;

@@ -1,0 +1,85 @@
+//! A write to a stored object leaves alone what it does not change.
+
+use kontiki_registry::before_write::prepare_update;
+use kontiki_registry::decode::{FieldValidation, decode_patched};
+use kontiki_registry::json::{Size, nesting_depth};
+use kontiki_registry::partial_json::Fields;
+use kontiki_registry::patch::{self, FieldWriter, managed};
+use kontiki_registry::resource_table::Registry;
+use kontiki_registry::write_preconditions::is_no_op;
+use kontiki_tree::{Value, json};
+
+const NOW: &str = "2026-01-01T00:00:00Z";
+
+/// Returns the JSON of a pod with one manager.
+fn stored_pod() -> Vec<u8> {
+    let pods = Registry::builtin().resource("", "v1", "pods").unwrap();
+    let mut pod = json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "p", "namespace": "n", "uid": "u", "resourceVersion": "1", "labels": {"a": "b"}},
+        "spec": {"containers": [{"name": "c", "image": "i"}], "nodeSelector": {"a": "b"}},
+    });
+    (pods.strategy.defaults)(&mut pod);
+    managed::update(
+        None,
+        &mut pod,
+        &FieldWriter::new(&pods.gvk(), "creator", "", NOW),
+    );
+    pod["status"] = json!({"phase": "Pending"});
+    pod.to_json()
+}
+
+fn patched(old: &Value, change: &Value, subresource: &str) -> Value {
+    let pods = Registry::builtin().resource("", "v1", "pods").unwrap();
+    let merged = patch::merge(old, change).unwrap();
+    let decoded = decode_patched(
+        &pods,
+        old,
+        merged,
+        String::new,
+        &[],
+        FieldValidation::Strict,
+    );
+    let mut new = decoded.unwrap().object;
+    prepare_update(&pods, &mut new, old, pods.subresource(subresource), NOW).unwrap();
+    let gvk = pods.gvk();
+    managed::update(
+        Some(old),
+        &mut new,
+        &FieldWriter::new(&gvk, "other", subresource, NOW),
+    );
+    new
+}
+
+#[test]
+fn status_update_shares_the_spec_and_parses_no_field_set_of_another_manager() {
+    let old = Fields::STORED_OBJECT.parse(&stored_pod()).unwrap();
+    let new = patched(&old, &json!({"status": {"message": "m"}}), "status");
+    assert!(!is_no_op(&new, &old));
+    assert!(Size::of(&new).bytes <= new.to_json().len());
+    assert_eq!(
+        nesting_depth(&new),
+        nesting_depth(&new.to_string().parse().unwrap())
+    );
+    assert!(new["spec"]["nodeSelector"].is_same(&old["spec"]["nodeSelector"]));
+    let creator = &new["metadata"]["managedFields"][0];
+    assert_eq!(creator["manager"], "creator");
+    assert!(!creator["fieldsV1"].as_object().unwrap().is_parsed());
+}
+
+#[test]
+fn unparsed_field_sets_give_the_same_result_as_parsed_ones() {
+    let stored = stored_pod();
+    for (change, subresource) in [
+        (json!({"status": {"message": "m"}}), "status"),
+        (json!({"metadata": {"labels": {"a": "c"}}}), ""),
+        (json!({"metadata": {"labels": null}}), ""),
+        (json!({"metadata": {"annotations": {"a": "\""}}}), ""),
+        (json!({"spec": {"activeDeadlineSeconds": 5}}), ""),
+    ] {
+        let [lazy, eager] = [Fields::STORED_OBJECT, Fields::All]
+            .map(|fields| patched(&fields.parse(&stored).unwrap(), &change, subresource));
+        assert_eq!(lazy.to_string(), eager.to_string(), "{change}");
+    }
+}
