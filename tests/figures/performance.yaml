@@ -58,32 +58,42 @@
         Memory, MB: restarts.resident_bytes_before.MB
         Seconds from a restart to the first read: restarts.restart_seconds
 
-# Watches are measured by `typed-watch` below, which decodes the events as a client would.
 - name: apiserver
   command: >-
-    bench kube -o json --start --kube-apiserver $KUBE_APISERVER --etcd $ETCD --run create,get,patch,apply,list
+    bench kube -o json --start --kube-apiserver $KUBE_APISERVER --etcd $ETCD
+    --run create,get,patch,apply,protobuf-list,watch
   tables:
-    - columns: [REST with JSON, Kontiki, kube-apiserver, Ratio]
+    - columns: [REST with protobuf, Kontiki, kube-apiserver, Ratio]
       rows:
         Creates per second: workloads.workload=create.per_second.*
         Their p99 latency, ms: workloads.workload=create.p99_ms.*
         Gets per second: workloads.workload=get.per_second.*
         Patches per second: workloads.workload=patch.per_second.*
         Server-side applies per second: workloads.workload=apply.per_second.*
-        Listed objects per second: workloads.workload=list.per_second.*
+        Listed objects per second: workloads.workload=protobuf-list.per_second.*
+        Watch events per second: workloads.workload=watch.per_second.*
+        Server CPU time per get, µs: workloads.workload=get.cpu_us.*
+        Server CPU time per listed object, µs: workloads.workload=protobuf-list.cpu_us.*
+        Server CPU time per watch event, µs: workloads.workload=watch.cpu_us.*
         Memory when empty, MB: memory_mb.before.*
         Memory at the end, MB: memory_mb.at the end.*
 
-- name: protocols
+- name: apiserver-json
   command: >-
-    bench kube -o json --start --kube-apiserver $KUBE_APISERVER --etcd $ETCD --run typed-get,typed-watch,list-size
+    bench kube -o json --start --kube-apiserver $KUBE_APISERVER --etcd $ETCD
+    --encoding json --run create,get,patch,list,watch
   tables:
-    - columns: [REST, Kontiki, kube-apiserver, Ratio]
+    - columns: [REST with JSON, Kontiki, kube-apiserver, Ratio]
       rows:
-        Protobuf gets per second: protocols.protocol=REST, protobuf.workload=typed-get.per_second
-        Protobuf watch events per second: protocols.protocol=REST, protobuf.workload=typed-watch.per_second
-        Server CPU time per protobuf event, µs: protocols.protocol=REST, protobuf.workload=typed-watch.server_cpu_us
-        JSON watch events per second: protocols.protocol=REST, JSON.workload=typed-watch.per_second
+        Creates per second: workloads.workload=create.per_second.*
+        Gets per second: workloads.workload=get.per_second.*
+        Patches per second: workloads.workload=patch.per_second.*
+        Listed objects per second: workloads.workload=list.per_second.*
+        Watch events per second: workloads.workload=watch.per_second.*
+
+- name: protocols
+  command: bench kube -o json --start --run typed-get,typed-watch,list-size
+  tables:
     - columns: [Kontiki, REST with JSON, REST with protobuf, gRPC]
       rows:
         Gets per CPU-second: protocols.server=measured.workload=typed-get.per_cpu_second

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
 pub use http::Method;
 use http::{HeaderMap, HeaderValue};
 use kontiki_proto::client::ClientTls;
@@ -184,6 +185,23 @@ impl KubeClient {
         accept: &str,
         body: &Value,
     ) -> Result<reqwest::Response> {
+        let content_type = match method {
+            Method::PATCH if path.contains("fieldManager=") => "application/apply-patch+yaml",
+            Method::PATCH => "application/merge-patch+json",
+            _ => "application/json",
+        };
+        let body = (!body.is_null()).then(|| (content_type, body.to_string().into()));
+        self.request_encoded(method, path, accept, body).await
+    }
+
+    /// Like [`Self::request`], for a content type and a body that is already encoded.
+    pub async fn request_encoded(
+        &self,
+        method: Method,
+        path: &str,
+        accept: &str,
+        body: Option<(&str, Bytes)>,
+    ) -> Result<reqwest::Response> {
         let credentials = self.connector.credentials().await?;
         let http = self.http(&credentials)?;
         let first = self.current.load(Ordering::Relaxed);
@@ -195,17 +213,8 @@ impl KubeClient {
                 .request(method.clone(), format!("{server}{path}"))
                 .headers(self.headers(&credentials))
                 .header("accept", accept);
-            if !body.is_null() {
-                let content_type = match method {
-                    Method::PATCH if path.contains("fieldManager=") => {
-                        "application/apply-patch+yaml"
-                    }
-                    Method::PATCH => "application/merge-patch+json",
-                    _ => "application/json",
-                };
-                request = request
-                    .header("content-type", content_type)
-                    .body(body.to_string());
+            if let Some((content_type, body)) = body.clone() {
+                request = request.header("content-type", content_type).body(body);
             }
             match request.send().await {
                 Ok(response) => {

@@ -56,6 +56,12 @@ enum BenchCommand {
     /// kube-controller-manager and kube-scheduler in the same directory are started too, and the
     /// same load runs on them afterwards.
     Cluster(Box<kubernetes::cluster::ClusterArgs>),
+    /// Count a server's instructions for a create, a binding, a status update and a watch event
+    ///
+    /// Starts one server under Valgrind, and counts all of its work for each operation, including
+    /// the store, the informers and the history. Unlike times, the counts hardly depend on what else
+    /// the machine does. Requires `valgrind` and `vgdb`, and takes a few minutes for each binary.
+    Instructions(kubernetes::instructions::InstructionsArgs),
     /// Benchmark many puts to few keys while auto-compaction removes old revisions
     ///
     /// Starts a `kontiki store` cluster in a temporary directory and sends the given number of
@@ -119,6 +125,7 @@ async fn run_until_interrupted(args: BenchArgs) -> Result<()> {
                 BenchCommand::Etcd(args) => run_etcd(&args).await,
                 BenchCommand::Kube(args) => Box::pin(kubernetes::run(&args)).await,
                 BenchCommand::Cluster(args) => Box::pin(kubernetes::cluster::run(&args)).await,
+                BenchCommand::Instructions(args) => Box::pin(kubernetes::instructions::run(&args)).await,
                 BenchCommand::Services(args) => kubernetes::services::run(&args).await,
                 BenchCommand::Failover(args) => Box::pin(failover::run(&args)).await,
                 BenchCommand::Decide(output) => decide::run(output, profile),

@@ -73,7 +73,7 @@ pub(crate) const CHECK: &[Step] = &[
     // The integration tests of these crates start no server.
     step("pure-crates", &[
         "cargo test --locked --quiet --no-fail-fast --test '*' \
-         --package=kontiki-{control,machinery,manual,mvcc,registry}",
+         --package=kontiki-{control,machinery,manual,mvcc,registry,tree}",
     ]),
     step("structure", &[
         "cargo test --locked --quiet --package kontiki-tests --test it \
@@ -163,6 +163,12 @@ const SLOW_CHECKS: &[Step] = &[
     step("upstream-parity", &[
         "[[ -v KONTIKI_KUBE_APISERVER ]] || skip 'KONTIKI_KUBE_APISERVER is not set'",
         "cargo test --locked --package kontiki-apiserver --test it upstream_parity -- --ignored",
+    ]),
+    step("instructions", &[
+        "require valgrind vgdb",
+        OPTIMIZED,
+        "last_release=$(.ci/release/build-earlier 7c51ebf3e95a release)",
+        r#"kontiki bench instructions --vs "$last_release" --max-growth 5"#,
     ]),
     step("request-memory", &[
         OPTIMIZED,

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::load::{LoadArgs, Workload};
 use super::protocols;
-use super::servers::{Servers, StartArgs, server_version};
+use super::servers::{Servers, StartArgs, describe_version};
 use super::target::TargetServer;
 use crate::process::procfs;
 use crate::stats::Summary;
@@ -80,7 +80,11 @@ pub(crate) async fn run(args: &KubeBenchArgs) -> Result<()> {
     kontiki_proto::files::raise_limit().ok();
     if args.start.wanted {
         let mut servers = Servers::prepare(&args.start).await?;
-        let outcome = async { compare(args, servers.start(&args.start).await?).await }.await;
+        let outcome = async {
+            let clients = servers.start(&args.start).await?;
+            compare(args, clients, servers.etcd_version().await?).await
+        };
+        let outcome = outcome.await;
         return outcome.and(servers.stop().await);
     }
     let etcd = args.vs_etcd.map(|addr| {
@@ -99,18 +103,22 @@ pub(crate) async fn run(args: &KubeBenchArgs) -> Result<()> {
             etcd.transpose()?,
         ));
     }
-    compare(args, clients).await
+    compare(args, clients, None).await
 }
 
 /// Measures the servers. Each comes with the process ID of its etcd, if that counts toward its
 /// usage.
-async fn compare(args: &KubeBenchArgs, clients: Vec<(KubeClient, Option<u32>)>) -> Result<()> {
+async fn compare(
+    args: &KubeBenchArgs,
+    clients: Vec<(KubeClient, Option<u32>)>,
+    etcd_version: Option<String>,
+) -> Result<()> {
     let mut targets = Vec::new();
     let outcome = async {
         for (kube, etcd) in clients {
             targets.push(TargetServer::set_up(kube, args.kube.namespace.as_deref(), etcd).await?);
         }
-        measure(args, &targets).await
+        measure(args, &targets, etcd_version.as_deref()).await
     };
     let outcome = outcome.await;
     for target in targets.iter().filter(|_| !args.keep && !args.start.wanted) {
@@ -128,10 +136,21 @@ async fn compare(args: &KubeBenchArgs, clients: Vec<(KubeClient, Option<u32>)>) 
     outcome
 }
 
-async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
-    let versions = try_join_all(targets.iter().map(|target| server_version(&target.kube))).await?;
+async fn measure(
+    args: &KubeBenchArgs,
+    targets: &[TargetServer],
+    etcd_version: Option<&str>,
+) -> Result<()> {
+    let versions = try_join_all(
+        targets
+            .iter()
+            .map(|target| describe_version(&target.kube, etcd_version)),
+    )
+    .await?;
     args.output
-        .progress(format!("version: {}\n", versions.join(" / ")));
+        .progress(format!("version: {}", versions.join(" / ")));
+    let encoding = args.size.encoding.name();
+    args.output.progress(format!("encoding: {encoding}\n"));
     let mut memory = vec![("before", resident_megabytes(targets).await?)];
     args.output.progress(
         "| workload | per second | p50, ms | p99, ms | CPU, µs per operation |\n\
@@ -183,6 +202,7 @@ async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
     .await?;
     output.finish(&json!({
         "versions": versions,
+        "encoding": encoding,
         "workloads": results,
         "memory_mb": Value::from_iter(memory),
         "protocols": protocols,
@@ -241,7 +261,7 @@ async fn resident_megabytes(targets: &[TargetServer]) -> Result<Vec<f64>> {
 }
 
 /// Formats one value per server as `measured / compared (ratio)`.
-fn format_cell(values: &[f64]) -> String {
+pub(super) fn format_cell(values: &[f64]) -> String {
     let joined = values
         .iter()
         .map(|value| format!("{value:.*}", usize::from(*value < 100.0)))

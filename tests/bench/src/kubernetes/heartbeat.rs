@@ -11,6 +11,7 @@ use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{AgentMessage, Heartbeat, Hello, ServerMessage};
 use serde_json::{Value, json};
 
+use super::encoding::Encoding;
 use super::servers::is_kontiki;
 
 pub(super) struct HeartbeatNode<'a> {
@@ -74,9 +75,9 @@ impl<'a> HeartbeatNode<'a> {
     pub(super) async fn send_heartbeat(&mut self) -> Result<()> {
         self.sequence += 1;
         let Some((sender, receiver)) = &mut self.session else {
-            return self
-                .kube
+            return Encoding::Protobuf
                 .send(
+                    self.kube,
                     Method::PATCH,
                     &self.path,
                     &json!({"spec": {"leaseTransitions": self.sequence}}),

@@ -7,15 +7,14 @@ use anyhow::{Context as _, Result, bail};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_client::kube::{KubeClient, Method, StatusError, error_for_status};
-use kontiki_registry::protobuf;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::encoding::Encoding;
 use super::heartbeat::HeartbeatNode;
 use super::raw_watch;
 use crate::stats::Histogram;
 
-pub(super) const ACCEPT_JSON: &str = "application/json";
 const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 /// Number of times that all pods are listed in one round.
 const LISTS_PER_ROUND: u32 = 2;
@@ -78,15 +77,6 @@ impl Workload {
         matches!(self, Self::TypedGet | Self::TypedWatch | Self::ListSize)
     }
 
-    /// Returns the `Accept` header of the workload's requests.
-    fn accept(self) -> &'static str {
-        match self {
-            Self::ProtobufList => protobuf::MEDIA_TYPE,
-            Self::Table => ACCEPT_TABLE,
-            _ => ACCEPT_JSON,
-        }
-    }
-
     pub(super) fn name(self) -> String {
         clap::ValueEnum::to_possible_value(&self)
             .map(|value| value.get_name().to_owned())
@@ -114,6 +104,10 @@ pub(super) struct LoadArgs {
         value_parser = clap::value_parser!(u32).range(..=250_000)
     )]
     padding: u32,
+
+    /// Encoding of the objects, in the workloads that do not name one
+    #[arg(long, value_name = "ENCODING", default_value = "protobuf")]
+    pub(super) encoding: Encoding,
 
     /// Number of concurrent requests
     #[arg(
@@ -320,9 +314,7 @@ impl PodLoad<'_> {
             _ => bail!("{} sends its own requests", workload.name()),
         };
         let start = Instant::now();
-        let mut response = self
-            .send_request(method, &suffix, workload.accept(), &body)
-            .await?;
+        let mut response = self.send_request(workload, method, &suffix, &body).await?;
         while response.chunk().await?.is_some() {}
         Ok(start.elapsed())
     }
@@ -331,17 +323,22 @@ impl PodLoad<'_> {
     /// server.
     pub(super) async fn send_request(
         &self,
+        workload: Workload,
         method: Method,
         suffix: &str,
-        accept: &str,
         body: &Value,
     ) -> Result<reqwest::Response> {
-        error_for_status(
-            self.kube
-                .request(method, &format!("{}{suffix}", self.path()), accept, body)
-                .await?,
-        )
-        .await
+        let path = format!("{}{suffix}", self.path());
+        let encoding = match workload {
+            Workload::Table => {
+                let response = self.kube.request(method, &path, ACCEPT_TABLE, body);
+                return error_for_status(response.await?).await;
+            }
+            Workload::List => Encoding::Json,
+            Workload::ProtobufList => Encoding::Protobuf,
+            _ => self.size.encoding,
+        };
+        encoding.request(self.kube, method, &path, body).await
     }
 
     /// Times `probe` up to `max_probes` times while all clients list pods in a loop.
@@ -400,7 +397,7 @@ impl PodLoad<'_> {
         let revision = self.revision().await?;
         let open = async |revision: String| {
             let query = format!("?watch=true&resourceVersion={revision}");
-            self.send_request(Method::GET, &query, ACCEPT_JSON, &Value::Null)
+            self.send_request(Workload::Watch, Method::GET, &query, &Value::Null)
                 .await
         };
         let opening = stream::iter(0..size.watchers).map(|_| open(revision.clone()));
@@ -410,11 +407,9 @@ impl PodLoad<'_> {
             .await?;
         let start = Instant::now();
         let changes = numbers.len();
-        let receiving = try_join_all(
-            watches
-                .into_iter()
-                .map(|watch| raw_watch::receive(watch, revision.clone(), changes, &open)),
-        );
+        let receiving = try_join_all(watches.into_iter().map(|watch| {
+            raw_watch::receive(size.encoding, watch, revision.clone(), changes, &open)
+        }));
         let (result, _) = tokio::try_join!(
             self.run_requests(Workload::Watch, numbers, size.clients),
             receiving
@@ -427,7 +422,7 @@ impl PodLoad<'_> {
     }
 }
 
-fn pod_json(name: &str, padding: u32) -> Value {
+pub(super) fn pod_json(name: &str, padding: u32) -> Value {
     let container = json!({
         "name": "web",
         "image": "kontiki.dev/demo:1",

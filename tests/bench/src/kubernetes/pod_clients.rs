@@ -2,18 +2,20 @@
 //! application would.
 
 use anyhow::{Context as _, Result, ensure};
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use k8s_openapi::api::core::v1 as json;
 use kontiki_base::object::Gvk;
 use kontiki_client::kube::Method;
 use kontiki_registry::protobuf;
+use kontiki_tree::ToValue as _;
 use prost::Message as _;
 use serde_json::Value;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 use self::generated::pods_client::PodsClient;
-use super::load::{ACCEPT_JSON, PodLoad};
+use super::encoding::{Encoding, decode_event, decode_object};
+use super::load::PodLoad;
 use super::raw_watch::MAX_RESUMES_PER_EVENT;
 
 #[allow(clippy::all, dead_code, unreachable_pub)]
@@ -23,8 +25,6 @@ mod generated {
 
 /// The size of the prefix of each gRPC message.
 const GRPC_PREFIX_BYTES: usize = 5;
-/// The size of the prefix of each event in a REST watch with protobuf.
-const EVENT_PREFIX_BYTES: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
@@ -41,27 +41,13 @@ impl Protocol {
             Self::Grpc => "gRPC",
         }
     }
-}
 
-/// The `runtime.Unknown` around each object of a REST response in protobuf.
-#[derive(prost::Message)]
-struct Envelope {
-    #[prost(bytes = "bytes", tag = "2")]
-    raw: Bytes,
-}
-
-#[derive(prost::Message)]
-struct ProtobufEvent {
-    #[prost(string, tag = "1")]
-    event_type: String,
-    #[prost(message, optional, tag = "2")]
-    object: Option<RawExtension>,
-}
-
-#[derive(prost::Message)]
-struct RawExtension {
-    #[prost(bytes = "bytes", tag = "1")]
-    raw: Bytes,
+    fn encoding(self) -> Encoding {
+        match self {
+            Self::RestJson => Encoding::Json,
+            Self::RestProtobuf | Self::Grpc => Encoding::Protobuf,
+        }
+    }
 }
 
 /// The `WatchEvent` of `k8s-openapi` parses each object twice, which would be unfair to JSON.
@@ -112,12 +98,10 @@ impl<'a> PodClient<'a> {
     }
 
     async fn rest(&self, suffix: &str) -> Result<reqwest::Response> {
-        let accept = match self.protocol {
-            Protocol::RestProtobuf => protobuf::MEDIA_TYPE,
-            _ => ACCEPT_JSON,
-        };
-        self.pods
-            .send_request(Method::GET, suffix, accept, &Value::Null)
+        let path = format!("{}{suffix}", self.pods.path());
+        let encoding = self.protocol.encoding();
+        encoding
+            .request(self.pods.kube, Method::GET, &path, &Value::Null)
             .await
     }
 
@@ -137,7 +121,7 @@ impl<'a> PodClient<'a> {
 
     async fn get_message(&self, name: &str) -> Result<generated::Pod> {
         let Some(grpc) = &self.grpc else {
-            return decode_enveloped(self.rest(&format!("/{name}")).await?.bytes().await?);
+            return decode_object(&self.rest(&format!("/{name}")).await?.bytes().await?);
         };
         let (mut client, request) = grpc.call(generated::GetRequest {
             namespace: Some(self.pods.namespace.into()),
@@ -158,7 +142,8 @@ impl<'a> PodClient<'a> {
             anyhow::Ok(protobuf::encode_message(&kind, &object)?)
         };
         let path = format!("{}/{name}", self.pods.path());
-        let expected = protobuf::encode_message(&kind, &self.pods.kube.get(&path).await?)?;
+        let expected =
+            protobuf::encode_message(&kind, &self.pods.kube.get(&path).await?.to_value())?;
         let received = self.get_message(name).await?.encode_to_vec();
         ensure!(
             normalize(&received)? == normalize(&expected)?,
@@ -262,7 +247,7 @@ impl PodWatch {
                 response,
                 buffer,
             } => loop {
-                if let Some(event) = split_rest_event(*protocol, buffer) {
+                if let Some(event) = protocol.encoding().split_event(buffer) {
                     break decode_rest_event(*protocol, event)?;
                 }
                 let Some(chunk) = response.chunk().await? else {
@@ -276,20 +261,6 @@ impl PodWatch {
     }
 }
 
-/// Removes the first event from `buffer` if it is complete.
-fn split_rest_event(protocol: Protocol, buffer: &mut BytesMut) -> Option<Bytes> {
-    if protocol == Protocol::RestJson {
-        let end = memchr::memchr(b'\n', buffer)?;
-        return Some(buffer.split_to(end + 1).freeze());
-    }
-    let length = u32::from_be_bytes(*buffer.first_chunk::<EVENT_PREFIX_BYTES>()?) as usize;
-    if buffer.len() < EVENT_PREFIX_BYTES + length {
-        return None;
-    }
-    buffer.advance(EVENT_PREFIX_BYTES);
-    Some(buffer.split_to(length).freeze())
-}
-
 /// Returns the pod's resource version if the event is the modification of a pod.
 fn decode_rest_event(protocol: Protocol, event: Bytes) -> Result<Option<String>> {
     if protocol == Protocol::RestJson {
@@ -297,21 +268,11 @@ fn decode_rest_event(protocol: Protocol, event: Bytes) -> Result<Option<String>>
         let is_modified_pod = event_type == "MODIFIED" && object.spec.is_some();
         return Ok(object.metadata.resource_version.filter(|_| is_modified_pod));
     }
-    let event = ProtobufEvent::decode(event)?;
-    let pod = decode_enveloped(event.object.unwrap_or_default().raw)?;
-    Ok(version_of(pod).filter(|_| event.event_type == "MODIFIED"))
+    let (event_type, pod) = decode_event(event)?;
+    Ok(version_of(pod).filter(|_| event_type == "MODIFIED"))
 }
 
 /// Returns the resource version of a pod that has a spec.
 fn version_of(pod: generated::Pod) -> Option<String> {
     pod.spec.and(pod.metadata)?.resource_version
-}
-
-fn decode_enveloped(body: Bytes) -> Result<generated::Pod> {
-    ensure!(
-        protobuf::is_enveloped(&body),
-        "the server did not respond in protobuf"
-    );
-    let envelope = Envelope::decode(body.slice(protobuf::MAGIC.len()..))?;
-    Ok(generated::Pod::decode(envelope.raw)?)
 }

@@ -15,7 +15,7 @@ use nix::sys::time::TimeValLike as _;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::load::{ACCEPT_JSON, LoadArgs, PodLoad, WATCH_CHANGES_PER_ROUND, Workload};
+use super::load::{LoadArgs, PodLoad, WATCH_CHANGES_PER_ROUND, Workload};
 use super::pod_clients::{PodClient, PodWatch, Protocol};
 use super::servers::is_kontiki;
 use super::target::TargetServer;
@@ -255,7 +255,7 @@ impl Candidate<'_> {
         let patch = json!({"metadata": {"labels": {"last": revision}}});
         let send_patch = async |number: u32| {
             let name = format!("/pod-{number}");
-            let response = pods.send_request(Method::PATCH, &name, ACCEPT_JSON, &patch);
+            let response = pods.send_request(Workload::Patch, Method::PATCH, &name, &patch);
             response.await?.bytes().await?;
             anyhow::Ok(())
         };

@@ -1,8 +1,10 @@
-//! Counts the events of a JSON watch. Parsing each one would take CPU time away from the server.
+//! Counts the events of a watch. Parsing each one would take CPU time away from the server.
 
 use anyhow::{Context as _, Result, ensure};
-use memchr::{memchr_iter, memrchr};
+use bytes::{Bytes, BytesMut};
 use reqwest::Response;
+
+use super::encoding::{Encoding, PartialObject, decode_event};
 
 /// A workload fails if the server closes a watch more often than this without sending an event.
 pub(super) const MAX_RESUMES_PER_EVENT: u32 = 5;
@@ -23,32 +25,29 @@ struct Metadata {
     resource_version: String,
 }
 
-/// The events of one response, which has one per line.
+/// The events of one response.
 #[derive(Default)]
-struct Lines {
+struct Events {
     count: usize,
-    last: Vec<u8>,
-    incomplete: Vec<u8>,
+    last: Bytes,
+    incomplete: BytesMut,
 }
 
-impl Lines {
-    fn add(&mut self, mut chunk: &[u8]) {
-        self.count += memchr_iter(b'\n', chunk).count();
-        if let Some(end) = memrchr(b'\n', chunk) {
-            let start = memrchr(b'\n', &chunk[..end]).map_or(0, |newline| newline + 1);
-            self.last.clear();
-            if start == 0 {
-                self.last.extend_from_slice(&self.incomplete);
-            }
-            self.last.extend_from_slice(&chunk[start..end]);
-            self.incomplete.clear();
-            chunk = &chunk[end + 1..];
-        }
+impl Events {
+    fn add(&mut self, encoding: Encoding, chunk: &[u8]) {
         self.incomplete.extend_from_slice(chunk);
+        while let Some(event) = encoding.split_event(&mut self.incomplete) {
+            self.count += 1;
+            self.last = event;
+        }
     }
 
     /// Fails for an `ERROR` event, which is always the last one and has no resource version.
-    fn last_revision(&self) -> Result<String> {
+    fn last_revision(&self, encoding: Encoding) -> Result<String> {
+        if encoding == Encoding::Protobuf {
+            let (_, object) = decode_event::<PartialObject>(self.last.clone())?;
+            return Ok(object.metadata.resource_version);
+        }
         let event: Event = serde_json::from_slice(&self.last)
             .with_context(|| format!("a watch sent {}", String::from_utf8_lossy(&self.last)))?;
         Ok(event.object.metadata.resource_version)
@@ -58,6 +57,7 @@ impl Lines {
 /// Receives `count` events of a watch that began after `revision`. kube-apiserver closes a watch
 /// whose client falls behind, so `open` resumes it after its last event, as an informer would do.
 pub(super) async fn receive(
+    encoding: Encoding,
     mut watch: Response,
     mut revision: String,
     mut count: usize,
@@ -65,20 +65,20 @@ pub(super) async fn receive(
 ) -> Result<()> {
     let mut resumes = 0;
     loop {
-        let mut lines = Lines::default();
-        while lines.count < count
+        let mut events = Events::default();
+        while events.count < count
             && let Some(chunk) = watch.chunk().await?
         {
-            lines.add(&chunk);
+            events.add(encoding, &chunk);
         }
-        if lines.count > 0 {
-            revision = lines.last_revision()?;
+        if events.count > 0 {
+            revision = events.last_revision(encoding)?;
             resumes = 0;
         }
-        if lines.count >= count {
+        if events.count >= count {
             return Ok(());
         }
-        count -= lines.count;
+        count -= events.count;
         resumes += 1;
         ensure!(
             resumes <= MAX_RESUMES_PER_EVENT,
@@ -112,12 +112,12 @@ mod tests {
     fn last_complete_event_is_found_in_chunks_of_any_size() {
         let body = format!("{}{}{}{{", event(1), event(2), event(3));
         for size in 1..=body.len() {
-            let mut lines = Lines::default();
+            let mut events = Events::default();
             for chunk in body.as_bytes().chunks(size) {
-                lines.add(chunk);
+                events.add(Encoding::Json, chunk);
             }
-            assert_eq!(lines.count, 3);
-            assert_eq!(lines.last_revision().unwrap(), "3");
+            assert_eq!(events.count, 3);
+            assert_eq!(events.last_revision(Encoding::Json).unwrap(), "3");
         }
     }
 
@@ -129,7 +129,9 @@ mod tests {
             opened.borrow_mut().push(revision);
             anyhow::Ok(response(&event(revision + 1)))
         };
-        receive(response(""), "1".into(), 7, &open).await.unwrap();
+        receive(Encoding::Json, response(""), "1".into(), 7, &open)
+            .await
+            .unwrap();
         assert_eq!(opened.take(), [1, 2, 3, 4, 5, 6, 7]);
     }
 
@@ -141,7 +143,7 @@ mod tests {
             (String::new(), "keeps closing"),
             (format!("{expired}\n"), "410"),
         ] {
-            let outcome = receive(response(&body), "1".into(), 1, &open).await;
+            let outcome = receive(Encoding::Json, response(&body), "1".into(), 1, &open).await;
             assert!(outcome.unwrap_err().to_string().contains(expected));
         }
     }

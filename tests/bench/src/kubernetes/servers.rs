@@ -2,6 +2,7 @@
 //! its etcd, controller manager and scheduler. All of them stop when the benchmark exits.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -40,7 +41,7 @@ const UPSTREAM_QPS: u32 = 10_000;
 pub(super) const UPSTREAM_COMPONENTS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
 
 /// Selects the servers to start.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 #[group(conflicts_with_all = ["kubeconfig", "context", "vs"])]
 pub(super) struct StartArgs {
     /// Start Kontiki in a temporary directory, and measure it
@@ -79,6 +80,8 @@ pub(super) struct Servers {
     /// The running processes by name.
     children: BTreeMap<String, Child>,
     members: Vec<Member>,
+    /// The command that runs `kontiki`.
+    pub(super) program: Vec<OsString>,
     etcd: Option<Target>,
     cgroup: Option<MemoryCgroup>,
     ca: PathBuf,
@@ -93,9 +96,18 @@ struct Member {
     args: Vec<String>,
 }
 
-pub(super) async fn server_version(kube: &KubeClient) -> Result<String> {
+async fn server_version(kube: &KubeClient) -> Result<String> {
     let version = kube.get("/version").await?;
     Ok(version["gitVersion"].as_str().unwrap_or("unknown").into())
+}
+
+/// Returns the version of an API server, and that of its etcd if it is known.
+pub(super) async fn describe_version(kube: &KubeClient, etcd: Option<&str>) -> Result<String> {
+    let version = server_version(kube).await?;
+    Ok(match etcd {
+        Some(etcd) if !is_kontiki(kube).await? => format!("{version} with etcd {etcd}"),
+        _ => version,
+    })
 }
 
 pub(super) async fn is_kontiki(kube: &KubeClient) -> Result<bool> {
@@ -155,6 +167,7 @@ impl Servers {
         Ok(Self {
             children: BTreeMap::new(),
             members: Vec::new(),
+            program: vec![std::env::current_exe()?.into()],
             etcd: None,
             cgroup,
             ca: local_ca.ca_cert(),
@@ -209,11 +222,14 @@ impl Servers {
 
     /// Starts the Kontiki servers that are not running, and does not wait until they are ready.
     pub(super) async fn start_stopped_members(&mut self) -> Result<()> {
-        let binary = std::env::current_exe()?;
+        let (binary, args) = self.program.split_first().context("no program is set")?;
         for member in &self.members {
             if !self.children.contains_key(&member.name) {
-                let mut command = killed_with_parent(&binary, self.cgroup.as_ref());
-                command.args(&member.args).current_dir(self.dir.path());
+                let mut command = killed_with_parent(binary.as_ref(), self.cgroup.as_ref());
+                command
+                    .args(args)
+                    .args(&member.args)
+                    .current_dir(self.dir.path());
                 let child = self.spawn(&member.name, command)?;
                 self.children.insert(member.name.clone(), child);
             }
@@ -234,6 +250,14 @@ impl Servers {
             }
         }
         bail!("no server reports itself as the leader")
+    }
+
+    /// Returns the version of the started etcd, if there is one.
+    pub(super) async fn etcd_version(&self) -> Result<Option<String>> {
+        match &self.etcd {
+            Some(etcd) => Ok(Some(etcd.leader().await?.1)),
+            None => Ok(None),
+        }
     }
 
     /// Kills all started processes except etcd, with SIGKILL.

@@ -4,12 +4,13 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kontiki_client::kube::{KubeClient, Method, error_for_status};
+use kontiki_client::kube::{KubeClient, Method};
+use prost::Message;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::kubernetes::encoding::{Encoding, decode_object};
 use crate::stats::Histogram;
 
 /// The time between two reads of [`TimedClient::read_repeatedly`].
@@ -31,8 +32,8 @@ pub(super) struct TimedClient {
 }
 
 #[derive(Deserialize)]
-struct List<T> {
-    items: Vec<T>,
+struct List {
+    items: Vec<Value>,
 }
 
 impl TimedClient {
@@ -51,18 +52,13 @@ impl TimedClient {
     /// Returns the body of a successful response, and how long it took.
     async fn send(
         &self,
+        encoding: Encoding,
         method: Method,
         path: &str,
         body: &Value,
     ) -> Result<(bytes::Bytes, Duration)> {
         let start = Instant::now();
-        let request = async {
-            let response = self
-                .kube
-                .request(method.clone(), path, "application/json", body)
-                .await?;
-            anyhow::Ok(error_for_status(response).await?.bytes().await?)
-        };
+        let request = encoding.send(&self.kube, method.clone(), path, body);
         let body = request
             .await
             .with_context(|| format!("{method} {path} failed"))?;
@@ -70,15 +66,26 @@ impl TimedClient {
     }
 
     pub(super) async fn write(&self, method: Method, path: &str, body: &Value) -> Result<()> {
-        let (_, elapsed) = self.send(method, path, body).await?;
+        let (_, elapsed) = self.send(Encoding::Protobuf, method, path, body).await?;
         self.latency.borrow_mut().writes.record_duration(elapsed);
         Ok(())
     }
 
-    pub(super) async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
-        let (body, elapsed) = self.send(Method::GET, path, &Value::Null).await?;
+    async fn send_list(&self, encoding: Encoding, path: &str) -> Result<bytes::Bytes> {
+        let (body, elapsed) = self.send(encoding, Method::GET, path, &Value::Null).await?;
         self.latency.borrow_mut().lists.record_duration(elapsed);
-        let list: List<T> = serde_json::from_slice(&body)
+        Ok(body)
+    }
+
+    pub(super) async fn list<L: Message + Default>(&self, path: &str) -> Result<L> {
+        let body = self.send_list(Encoding::Protobuf, path).await?;
+        decode_object(&body).with_context(|| format!("cannot decode the list of {path}"))
+    }
+
+    /// For the lists that prepare, check and remove the load.
+    pub(super) async fn list_as_json(&self, path: &str) -> Result<Vec<Value>> {
+        let body = self.send_list(Encoding::Json, path).await?;
+        let list: List = serde_json::from_slice(&body)
             .with_context(|| format!("cannot decode the list of {path}"))?;
         Ok(list.items)
     }
@@ -86,7 +93,10 @@ impl TimedClient {
     /// Reads an object ten times a second, until a read fails.
     pub(super) async fn read_repeatedly(&self, path: &str) -> anyhow::Error {
         loop {
-            match self.send(Method::GET, path, &Value::Null).await {
+            match self
+                .send(Encoding::Protobuf, Method::GET, path, &Value::Null)
+                .await
+            {
                 Ok((_, elapsed)) => self.latency.borrow_mut().reads.record_duration(elapsed),
                 Err(error) => return error,
             }

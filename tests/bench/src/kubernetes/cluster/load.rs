@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use futures::{TryStreamExt as _, stream};
 use kontiki_client::kube::Method;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::api::TimedClient;
+use super::convergence::{DeploymentList, EndpointSliceList};
 use super::node;
 use super::tracker::Tracker;
 use super::workload::{App, RUN_KEY, scaled_replicas};
@@ -26,50 +26,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A list that shows unfinished work is repeated after this many times its duration, so that
 /// polling adds little load.
 const LIST_BACKOFF_FACTOR: u32 = 4;
-
-#[derive(Deserialize)]
-struct Deployment {
-    metadata: DeploymentMetadata,
-    spec: DeploymentSpec,
-    #[serde(default)]
-    status: DeploymentStatus,
-}
-
-#[derive(Deserialize)]
-struct DeploymentMetadata {
-    generation: u64,
-}
-
-#[derive(Deserialize)]
-struct DeploymentSpec {
-    replicas: u32,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct DeploymentStatus {
-    observed_generation: u64,
-    replicas: u32,
-    updated_replicas: u32,
-    available_replicas: u32,
-}
-
-impl Deployment {
-    fn is_complete(&self) -> bool {
-        let status = &self.status;
-        status.observed_generation >= self.metadata.generation
-            && [
-                status.replicas,
-                status.updated_replicas,
-                status.available_replicas,
-            ] == [self.spec.replicas; 3]
-    }
-}
-
-#[derive(Deserialize)]
-struct EndpointSlice {
-    endpoints: Option<Vec<serde::de::IgnoredAny>>,
-}
 
 /// The cluster under test, and the load on it.
 pub(super) struct Load {
@@ -149,7 +105,7 @@ impl Load {
             .write(Method::POST, "/api/v1/namespaces", &namespace)
             .await?;
         let accounts = format!("/api/v1/namespaces/{name}/serviceaccounts");
-        poll(async || Ok(!self.api.list::<Value>(&accounts).await?.is_empty())).await
+        poll(async || Ok(!self.api.list_as_json(&accounts).await?.is_empty())).await
     }
 
     /// Runs `action` on all apps concurrently, within the rate limit.
@@ -224,24 +180,13 @@ impl Load {
     async fn wait_converged(&self, apps: &[App]) -> Result<()> {
         for apps in by_namespace(apps) {
             let path = apps[0].collection("apis/apps/v1", "deployments");
-            poll(async || {
-                Ok(self
-                    .api
-                    .list(&path)
-                    .await?
-                    .iter()
-                    .all(Deployment::is_complete))
-            })
-            .await?;
+            poll(async || Ok(self.api.list::<DeploymentList>(&path).await?.are_complete())).await?;
             let path = apps[0].collection("apis/discovery.k8s.io/v1", "endpointslices");
             let with_service = apps.iter().filter(|app| app.has_service);
             let expected: usize = with_service.map(|app| app.replicas as usize).sum();
             poll(async || {
-                let slices: Vec<EndpointSlice> = self.api.list(&path).await?;
-                let endpoints = slices
-                    .iter()
-                    .flat_map(|slice| slice.endpoints.iter().flatten());
-                Ok(endpoints.count() == expected)
+                let slices: EndpointSliceList = self.api.list(&path).await?;
+                Ok(slices.count_endpoints() == expected)
             })
             .await?;
         }
@@ -255,7 +200,7 @@ impl Load {
     pub(super) async fn delete_namespaces(&self, suffix: &str) -> Result<()> {
         let existing = async || {
             let path = format!("/api/v1/namespaces?labelSelector={RUN_KEY}%3D{}", self.run);
-            let namespaces: Vec<Value> = self.api.list(&path).await?;
+            let namespaces = self.api.list_as_json(&path).await?;
             let names = namespaces
                 .iter()
                 .filter_map(|namespace| namespace["metadata"]["name"].as_str());
@@ -279,7 +224,7 @@ impl Load {
     }
 
     pub(super) async fn delete_nodes(&self) -> Result<()> {
-        let nodes: Vec<Value> = self.api.list(&self.nodes_path()).await?;
+        let nodes = self.api.list_as_json(&self.nodes_path()).await?;
         let names = nodes
             .iter()
             .filter_map(|node| node["metadata"]["name"].as_str());

@@ -3,6 +3,7 @@
 //! - `command`: the flags, and the control planes to measure.
 //! - `workload`: the Deployments of the load, and their manifests.
 //! - `load`: registers the nodes, and creates, scales, rolls and deletes the Deployments.
+//! - `convergence`: tells from lists whether the controllers have finished.
 //! - `probes`: measures latencies and failover with single-pod Deployments.
 //! - `phases`: runs those steps in order, and measures each.
 //! - `api`: timed API requests.
@@ -13,6 +14,7 @@
 
 mod api;
 mod command;
+mod convergence;
 mod load;
 mod monitor;
 mod node;

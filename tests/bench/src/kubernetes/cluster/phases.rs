@@ -15,7 +15,7 @@ use super::monitor::{Monitor, UsageSource};
 use super::probes;
 use super::report::{PhaseReport, Report};
 use super::workload::{self, App, WorkloadArgs};
-use crate::kubernetes::servers::Servers;
+use crate::kubernetes::servers::{Servers, describe_version};
 
 /// The object whose reads are timed during the load.
 const READ_PATH: &str = "/api/v1/namespaces/default";
@@ -190,6 +190,11 @@ impl Run<'_> {
         nodes: &mut JoinSet<Result<()>>,
         servers: Option<&mut Servers>,
     ) -> Result<()> {
+        let etcd = match &servers {
+            Some(servers) => servers.etcd_version().await?,
+            None => None,
+        };
+        self.report.version = describe_version(&self.load.api.kube, etcd.as_deref()).await?;
         let mut apps = workload::plan(&self.load.run, self.args.workload);
         let registration = async {
             self.load

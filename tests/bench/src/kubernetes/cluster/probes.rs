@@ -139,7 +139,7 @@ async fn create_until_stored(load: &Load, path: &str, object: &Value) -> Result<
 
 /// Returns the status and the last transition time of each node's `Ready` condition.
 async fn ready_conditions(load: &Load) -> Result<BTreeMap<String, [Value; 2]>> {
-    let nodes: Vec<Value> = load.api.list(&load.nodes_path()).await?;
+    let nodes = load.api.list_as_json(&load.nodes_path()).await?;
     let ready = nodes.iter().filter_map(|node| {
         let conditions = node["status"]["conditions"].as_array()?;
         let ready = conditions

@@ -135,6 +135,8 @@ impl PhaseReport {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Report {
     pub(super) name: String,
+    /// That of the API server, and of its etcd if the benchmark started it.
+    pub(super) version: String,
     nodes: u32,
     pub(super) phases: Vec<PhaseReport>,
     /// Why the run ended before all phases were complete.
@@ -236,6 +238,12 @@ pub(super) fn table(reports: &[Report]) -> String {
         format!("| {} |", header.join(" | ")),
         format!("|{}", "---|".repeat(header.len())),
     ];
+    let versions: Vec<&str> = reports.iter().map(|report| &*report.version).collect();
+    let no_ratio = if reports.len() == 2 { " - |" } else { "" };
+    lines.push(format!(
+        "| - | version | {} |{no_ratio}",
+        versions.join(" | ")
+    ));
     let longest = reports.iter().max_by_key(|report| report.phases.len());
     for phase in longest.iter().flat_map(|report| &report.phases) {
         for (row, (measure, _)) in phase.rows().into_iter().enumerate() {

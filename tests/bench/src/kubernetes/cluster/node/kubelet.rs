@@ -8,44 +8,52 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use bytes::{Bytes, BytesMut};
 use k8s_openapi::jiff::Timestamp;
-use kontiki_client::kube::{KubeClient, Method, StatusError, error_for_status};
+use kontiki_client::kube::{KubeClient, Method, StatusError};
 use kontiki_proto::node::PodStatus;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::objects::SimulatedNode;
 use super::pods::{NodePods, Pod};
+use crate::kubernetes::encoding::Encoding::{self, Json, Protobuf};
+use crate::kubernetes::encoding::{PartialObject, decode_event, decode_object};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
-const JSON: &str = "application/json";
-const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
-#[derive(Deserialize)]
+#[derive(prost::Message)]
 struct PodList {
-    metadata: Value,
+    #[prost(message, required, tag = "1")]
+    metadata: ListMeta,
+    #[prost(message, repeated, tag = "2")]
     items: Vec<Pod>,
 }
 
-#[derive(Deserialize)]
-struct PodEvent {
-    #[serde(rename = "type")]
-    kind: String,
-    object: Pod,
+#[derive(prost::Message)]
+struct ListMeta {
+    #[prost(string, tag = "2")]
+    resource_version: String,
 }
 
 pub(super) async fn run(node: &SimulatedNode, pods_only: bool) -> Result<()> {
-    let created = node
-        .kube
-        .send(Method::POST, "/api/v1/nodes", &node.node_object())
+    let created = Protobuf
+        .send(
+            &node.kube,
+            Method::POST,
+            "/api/v1/nodes",
+            &node.node_object(),
+        )
         .await?;
-    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": node.name, "uid": created["metadata"]["uid"]});
+    let uid = decode_object::<PartialObject>(&created)?.metadata.uid;
+    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": node.name, "uid": uid});
     let lease = json!({
         "metadata": {"name": node.name, "ownerReferences": [owner]},
         "spec": lease_spec(node),
     });
-    node.kube.send(Method::POST, LEASES, &lease).await?;
+    Protobuf
+        .send(&node.kube, Method::POST, LEASES, &lease)
+        .await?;
     node.tracker.nodes.add(1);
     let pods = async {
         let mut pods = NodePods::new(node);
@@ -75,9 +83,13 @@ async fn renew_lease(node: &SimulatedNode) -> Result<()> {
     let path = format!("{LEASES}/{}", node.name);
     tokio::time::sleep(node.offset_in(LEASE_RENEW_INTERVAL)).await;
     loop {
-        match node
-            .kube
-            .send(Method::PATCH, &path, &json!({"spec": lease_spec(node)}))
+        match Protobuf
+            .send(
+                &node.kube,
+                Method::PATCH,
+                &path,
+                &json!({"spec": lease_spec(node)}),
+            )
             .await
         {
             Ok(_) => tokio::time::sleep(LEASE_RENEW_INTERVAL).await,
@@ -90,16 +102,18 @@ async fn renew_lease(node: &SimulatedNode) -> Result<()> {
 struct Body<'a> {
     node: &'a SimulatedNode,
     response: reqwest::Response,
-    buffer: Vec<u8>,
+    encoding: Encoding,
+    buffer: BytesMut,
 }
 
 impl<'a> Body<'a> {
-    async fn get(node: &'a SimulatedNode, path: &str, accept: &str) -> Result<Self> {
-        let response = node.kube.request(Method::GET, path, accept, &Value::Null);
+    async fn get(node: &'a SimulatedNode, path: &str, encoding: Encoding) -> Result<Self> {
+        let response = encoding.request(&node.kube, Method::GET, path, &Value::Null);
         Ok(Self {
             node,
-            response: error_for_status(response.await?).await?,
-            buffer: Vec::new(),
+            response: response.await?,
+            encoding,
+            buffer: BytesMut::new(),
         })
     }
 
@@ -113,10 +127,10 @@ impl<'a> Body<'a> {
         Ok(true)
     }
 
-    async fn next_line(&mut self) -> Result<Vec<u8>> {
+    async fn next_event(&mut self) -> Result<Bytes> {
         loop {
-            if let Some(end) = memchr::memchr(b'\n', &self.buffer) {
-                return Ok(self.buffer.drain(..=end).collect());
+            if let Some(event) = self.encoding.split_event(&mut self.buffer) {
+                return Ok(event);
             }
             if !self.read().await? {
                 bail!("the server closed a watch");
@@ -127,26 +141,24 @@ impl<'a> Body<'a> {
 
 async fn watch_pods(node: &SimulatedNode, pods: &mut NodePods<'_>) -> Result<Infallible> {
     let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", node.name);
-    let mut body = Body::get(node, &path, JSON).await?;
+    let mut body = Body::get(node, &path, Protobuf).await?;
     while body.read().await? {}
-    let list: PodList = serde_json::from_slice(&body.buffer)?;
+    let list: PodList = decode_object(&body.buffer.freeze())?;
     pods.replace(list.items)?;
-    let version = list.metadata["resourceVersion"]
-        .as_str()
-        .unwrap_or_default();
+    let version = list.metadata.resource_version;
     let mut watch = Body::get(
         node,
         &format!("{path}&watch=1&resourceVersion={version}"),
-        JSON,
+        Protobuf,
     )
     .await?;
     loop {
         send_reports(&node.kube, pods).await?;
-        let event: PodEvent = serde_json::from_slice(&watch.next_line().await?)?;
-        if event.kind == "DELETED" {
-            pods.remove(&event.object.metadata.uid);
+        let (event_type, pod) = decode_event::<Pod>(watch.next_event().await?)?;
+        if event_type == "DELETED" {
+            pods.remove(&pod.metadata.uid);
         } else {
-            pods.upsert(event.object)?;
+            pods.upsert(pod)?;
         }
     }
 }
@@ -172,19 +184,23 @@ async fn send_report(kube: &KubeClient, report: &PodStatus) -> Result<()> {
         report.namespace, report.name
     );
     let status: Value = serde_json::from_slice(&report.status_json)?;
-    kube.send(
-        Method::PATCH,
-        &format!("{path}/status"),
-        &json!({"status": status}),
-    )
-    .await?;
-    if report.finished_deleting {
-        kube.send(
-            Method::DELETE,
-            &format!("{path}?gracePeriodSeconds=0"),
-            &Value::Null,
+    Protobuf
+        .send(
+            kube,
+            Method::PATCH,
+            &format!("{path}/status"),
+            &json!({"status": status}),
         )
         .await?;
+    if report.finished_deleting {
+        Protobuf
+            .send(
+                kube,
+                Method::DELETE,
+                &format!("{path}?gracePeriodSeconds=0"),
+                &Value::Null,
+            )
+            .await?;
     }
     Ok(())
 }
@@ -202,12 +218,12 @@ async fn follow_once(
     resource: &str,
     find_probes: bool,
 ) -> Result<Infallible> {
-    let accept = if find_probes { JSON } else { PROTOBUF };
-    let mut watch = Body::get(node, &format!("{resource}?watch=1"), accept).await?;
+    let encoding = if find_probes { Json } else { Protobuf };
+    let mut watch = Body::get(node, &format!("{resource}?watch=1"), encoding).await?;
     if find_probes {
         loop {
             node.tracker
-                .observe_endpoint_slice(&watch.next_line().await?);
+                .observe_endpoint_slice(&watch.next_event().await?);
         }
     }
     while watch.read().await? {

@@ -9,27 +9,39 @@ use tokio::time::Instant;
 
 use super::objects::SimulatedNode;
 
-/// The fields of a pod that a simulated node needs.
-#[derive(Deserialize)]
+/// The fields of a pod that a simulated node needs, from JSON or from protobuf.
+#[derive(Deserialize, prost::Message)]
 pub(super) struct Pod {
+    #[prost(message, required, tag = "1")]
     pub(super) metadata: Metadata,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, prost::Message)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Metadata {
-    pub(super) uid: String,
-    namespace: String,
+    #[prost(string, tag = "1")]
     name: String,
+    #[prost(string, tag = "3")]
+    namespace: String,
+    #[prost(string, tag = "5")]
+    pub(super) uid: String,
+    /// Set together with the deletion timestamp.
+    #[prost(int64, optional, tag = "10")]
+    deletion_grace_period_seconds: Option<i64>,
+    #[prost(btree_map = "string, string", tag = "11")]
     #[serde(default)]
-    labels: Labels,
-    deletion_timestamp: Option<String>,
+    labels: BTreeMap<String, String>,
 }
 
-#[derive(Default, Deserialize)]
-struct Labels {
-    #[serde(default)]
-    name: String,
+impl Metadata {
+    fn is_deleting(&self) -> bool {
+        self.deletion_grace_period_seconds.is_some()
+    }
+
+    /// Returns the name of the pod's Deployment.
+    fn app(&self) -> &str {
+        self.labels.get("name").map_or("", String::as_str)
+    }
 }
 
 struct LocalPod {
@@ -70,7 +82,7 @@ impl<'a> NodePods<'a> {
         }
         let uid = metadata.uid.clone();
         if let Some(pod) = self.pods.get_mut(&uid) {
-            if pod.metadata.deletion_timestamp.is_none() && metadata.deletion_timestamp.is_some() {
+            if !pod.metadata.is_deleting() && metadata.is_deleting() {
                 self.unreported.insert(uid);
             }
             pod.metadata = metadata;
@@ -122,12 +134,10 @@ impl<'a> NodePods<'a> {
 
     fn report(&self, LocalPod { metadata, host, .. }: &LocalPod) -> PodStatus {
         let address = self.node.pod_address(*host);
-        self.node
-            .tracker
-            .update_probe(&metadata.labels.name, |probe| {
-                probe.reported.get_or_insert((address, Instant::now()));
-            });
-        let finished_deleting = metadata.deletion_timestamp.is_some();
+        self.node.tracker.update_probe(metadata.app(), |probe| {
+            probe.reported.get_or_insert((address, Instant::now()));
+        });
+        let finished_deleting = metadata.is_deleting();
         let status = if finished_deleting {
             SimulatedNode::terminated_status(&metadata.uid)
         } else {
@@ -149,11 +159,9 @@ impl<'a> NodePods<'a> {
         };
         if !report.finished_deleting && !std::mem::replace(&mut pod.is_running, true) {
             self.node.tracker.running.add(1);
-            self.node
-                .tracker
-                .update_probe(&pod.metadata.labels.name, |probe| {
-                    probe.running_at.get_or_insert_with(Instant::now);
-                });
+            self.node.tracker.update_probe(pod.metadata.app(), |probe| {
+                probe.running_at.get_or_insert_with(Instant::now);
+            });
         }
     }
 
