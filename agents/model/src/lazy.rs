@@ -1,6 +1,6 @@
 //! Cached objects that are stored as JSON and decoded on demand.
 //!
-//! A decoded struct takes three to five times the memory of its JSON, whose buffer the API server's
+//! A decoded struct takes three to five times the memory of its JSON, which the API server's
 //! watch cache holds anyway. An object is therefore decoded (unpacked) on access, and the struct is
 //! dropped again (packed) after a period without access.
 
@@ -21,9 +21,12 @@ const ENTRIES_PER_UNPACK: usize = 64;
 /// A large object counts as several, so that the limit above also bounds the memory.
 const BYTES_PER_UNPACK: usize = 32 << 10;
 
+/// Returns the JSON of one version of an object, in whatever form its owner stores it.
+pub type SharedJson = Arc<dyn Fn() -> Bytes + Send + Sync>;
+
 pub(crate) struct LazyObject<T> {
-    /// Empty if the object was not created from JSON. Such an object is never packed.
-    json: Bytes,
+    /// `None` if the object was not created from JSON. Such an object is never packed.
+    json: Option<SharedJson>,
     decoded_bytes: u32,
     decode: fn(&[u8]) -> Arc<T>,
     unpacked: OnceLock<Arc<T>>,
@@ -39,7 +42,7 @@ impl<T: Metadata<Ty = ObjectMeta> + DeserializeOwned + Clone> LazyObject<T> {
     pub(crate) fn new(object: Arc<T>, json: Bytes) -> Self {
         Self {
             decoded_bytes: estimate::<T>(&json),
-            json,
+            json: Some(Arc::new(move || json.clone())),
             decode: |json| {
                 meta::decode_for_cache(json)
                     .expect("the JSON was decoded before the object was packed")
@@ -55,7 +58,7 @@ impl<T> LazyObject<T> {
     pub(crate) fn pinned(object: Arc<T>, json: &[u8]) -> Self {
         Self {
             decoded_bytes: estimate::<T>(json),
-            json: Bytes::new(),
+            json: None,
             decode: |_| unreachable!("an object without JSON is never packed"),
             unpacked: object.into(),
             accessed: false.into(),
@@ -65,11 +68,11 @@ impl<T> LazyObject<T> {
     /// Returns the object, decoding it if necessary.
     pub(crate) fn unpack(&self) -> &Arc<T> {
         self.accessed.store(true, Ordering::Relaxed);
-        self.unpacked.get_or_init(|| (self.decode)(&self.json))
+        self.unpacked.get_or_init(|| (self.decode)(&self.json()))
     }
 
-    pub(crate) fn json(&self) -> &Bytes {
-        &self.json
+    pub(crate) fn json(&self) -> Bytes {
+        self.json.as_ref().map(|json| json()).unwrap_or_default()
     }
 
     pub(crate) fn is_unpacked(&self) -> bool {
@@ -88,15 +91,15 @@ impl<T> LazyObject<T> {
 
     /// Replaces the buffer with `json` if their contents are equal, so that only one copy stays in
     /// memory.
-    pub(crate) fn share_json(&mut self, json: Bytes) {
-        if json == self.json {
-            self.json = json;
+    pub(crate) fn share_json(&mut self, json: SharedJson) {
+        if json() == self.json() {
+            self.json = Some(json);
         }
     }
 
     /// Drops the decoded struct, unless the object was accessed since the last call.
     pub(crate) fn pack_if_idle(&mut self) {
-        if !std::mem::take(self.accessed.get_mut()) && !self.json.is_empty() {
+        if !std::mem::take(self.accessed.get_mut()) && self.json.is_some() {
             self.unpacked.take();
         }
     }

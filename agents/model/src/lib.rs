@@ -57,4 +57,5 @@ pub mod taint;
 pub use cluster_state::ClusterState;
 pub use kind::Kind;
 pub use kontiki_machinery::quantity;
+pub use lazy::SharedJson;
 pub use plan::{Action, Plan};

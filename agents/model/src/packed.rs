@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kontiki_base::{Revision, Uid};
 
-use crate::lazy::LazyObject;
+use crate::lazy::{LazyObject, SharedJson};
 use crate::pending::{is_pending, is_unschedulable, priority};
 use crate::{meta, selector};
 
@@ -175,7 +175,7 @@ impl PackedPod {
     }
 
     /// Returns the JSON as the API server sent it.
-    pub fn json(&self) -> &Bytes {
+    pub fn json(&self) -> Bytes {
         self.object.json()
     }
 
@@ -192,7 +192,7 @@ impl PackedPod {
         self.object.unpacked_bytes()
     }
 
-    pub(crate) fn share_json(&mut self, json: Bytes) {
+    pub(crate) fn share_json(&mut self, json: SharedJson) {
         self.object.share_json(json);
     }
 

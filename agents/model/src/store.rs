@@ -153,7 +153,7 @@ impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
         self.objects.is_empty()
     }
 
-    pub(crate) fn share_json(&mut self, key: &ObjectKey, json: Bytes) {
+    pub(crate) fn share_json(&mut self, key: &ObjectKey, json: crate::SharedJson) {
         if let Some(object) = self.objects.get_mut(key) {
             object.share_json(json);
         }

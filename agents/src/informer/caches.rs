@@ -42,7 +42,8 @@ const INDEX_BYTES_PER_POD: usize = 1_400;
 
 /// Looks up the JSON of an object in another component of this process, so that both can share one
 /// buffer.
-pub type JsonLookup = Box<dyn Fn(Kind, &ObjectKey) -> Option<bytes::Bytes> + Send + Sync>;
+pub type JsonLookup =
+    Box<dyn Fn(Kind, &ObjectKey) -> Option<kontiki_control::SharedJson> + Send + Sync>;
 
 /// Some informers have not completed their initial list.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -106,7 +106,7 @@ impl SentPods {
                     if pod.summary.revision > self.listed_at {
                         self.revisions
                             .insert(uid_hash(&uid.0), pod.summary.revision);
-                        pods.push(pod.json().clone());
+                        pods.push(pod.json());
                     }
                 }
                 _ => {

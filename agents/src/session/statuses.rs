@@ -206,7 +206,7 @@ fn prepare_write(caches: &Caches, node: &str, status: &PodStatus) -> Option<Stat
     };
     if let Some(pod) = caches.state().pods.packed(&key) {
         let is_stored = || {
-            serde_json::from_slice::<StatusOnly>(pod.json())
+            serde_json::from_slice::<StatusOnly>(&pod.json())
                 .is_ok_and(|pod| reported.is_stored_in(&pod.status))
         };
         // A cached pod with another UID can be the earlier one, so the API server decides.

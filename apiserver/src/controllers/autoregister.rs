@@ -132,7 +132,7 @@ async fn desired_for_crds(ctx: &ControllerContext) -> Result<BTreeMap<String, Va
     let mut desired = BTreeMap::new();
     for crd in crds {
         // A CRD without these fields serves nothing.
-        let Ok(Crd { spec }) = serde_json::from_slice::<Crd>(&crd.bytes) else {
+        let Ok(Crd { spec }) = serde_json::from_slice::<Crd>(&crd.json()) else {
             continue;
         };
         for version in spec.versions {

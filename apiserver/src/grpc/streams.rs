@@ -115,7 +115,7 @@ fn list_stream(encoder: CachingEncoder, page: ListPage) -> ResponseStream<api::L
             encoder.encode_all(&batch).await
         }
     };
-    let stored = batches(page.items.into_iter(), |object| object.bytes.len());
+    let stored = batches(page.items.into_iter(), |object| object.json_len());
     regrouped(with_head(head, stream::iter(stored).then(convert)))
 }
 

@@ -270,7 +270,7 @@ fn is_created_after(object: &CachedObject, time_ms: i64) -> bool {
         Fields::Only(&[("creationTimestamp", Fields::All)]),
     )]);
     // A cached object is valid JSON.
-    let object = CREATION.parse(&object.bytes).unwrap_or_default();
+    let object = CREATION.parse(&object.json()).unwrap_or_default();
     let created = str_at(&object, &["metadata", "creationTimestamp"]).parse::<Timestamp>();
     created.is_ok_and(|created| created.as_millisecond() > time_ms)
 }

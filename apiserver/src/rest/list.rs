@@ -83,7 +83,7 @@ pub(super) async fn list_response(
     let is_large = list
         .items
         .iter()
-        .map(|object| object.bytes.len())
+        .map(|object| object.json_len())
         .sum::<usize>()
         > compress::THRESHOLD_BYTES;
     let list = Arc::new(list);
@@ -124,7 +124,7 @@ fn split_into_chunks(items: &[Arc<CachedObject>]) -> Vec<Range<usize>> {
     let mut start = 0;
     let mut bytes = 0;
     for (end, item) in (1..).zip(items) {
-        bytes += item.bytes.len();
+        bytes += item.json_len();
         if bytes >= CHUNK_BYTES || end == items.len() {
             chunks.push(start..end);
             (start, bytes) = (end, 0);
@@ -315,7 +315,7 @@ impl ListEncoder {
             json!(resource_type.kind),
             json!(resource_type.api_version())
         );
-        let mut out = Vec::with_capacity(items.iter().map(|object| object.bytes.len() + 1).sum());
+        let mut out = Vec::with_capacity(items.iter().map(|object| object.json_len() + 1).sum());
         for object in items
             .iter()
             .map(|object| served_bytes(resource_type, object))
@@ -345,7 +345,7 @@ impl ListEncoder {
         let printer = RowPrinter::new(&self.resource_type.gvk());
         let mut out = Vec::with_capacity(CHUNK_BYTES);
         for object in &self.items[chunk] {
-            write_row(&mut out, printer, &object.bytes, &self.render)
+            write_row(&mut out, printer, &object.json(), &self.render)
                 .map_err(|e| Status::internal(&format!("cannot encode a table row: {e}")))?;
         }
         Ok(out.into())

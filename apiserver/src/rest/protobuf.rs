@@ -123,7 +123,7 @@ impl ProtobufList {
     }
 
     pub(super) fn encode_items(&self, items: &[Arc<CachedObject>]) -> Result<Bytes> {
-        let mut out = Vec::with_capacity(items.iter().map(|object| object.bytes.len()).sum());
+        let mut out = Vec::with_capacity(items.iter().map(|object| object.json_len()).sum());
         for object in items {
             let message = self.messages.encode_object(object)?;
             protobuf::put_bytes(&mut out, self.items_number, &message);

@@ -26,6 +26,9 @@ use crate::filters::chain::{HandlerChain, Peer};
 use crate::memory::allowance::{MemoryAllowance, MemoryUsage};
 use crate::storage::encryption::providers::KeyNames;
 
+/// Returns the JSON of one version of a cached object, which may be stored compressed.
+type SharedJson = Arc<dyn Fn() -> bytes::Bytes + Send + Sync>;
+
 /// An API server. Start one with [`ApiServer::start`].
 #[derive(Debug)]
 pub struct ApiServer;
@@ -214,7 +217,7 @@ impl ApiHandle {
     /// other caches in this process can share it. It takes the group, the resource and the key.
     pub fn cached_json_lookup(
         &self,
-    ) -> impl Fn(&str, &str, &ObjectKey) -> Option<bytes::Bytes> + Send + Sync + use<> {
+    ) -> impl Fn(&str, &str, &ObjectKey) -> Option<SharedJson> + Send + Sync + use<> {
         // A weak reference, because a strong one would keep the store alive.
         let storage = Arc::downgrade(&self.parts.storage);
         move |group, resource, key| {
@@ -226,7 +229,7 @@ impl ApiHandle {
                     .storage_key(&key.namespace, &key.name)
                     .as_bytes(),
             )?;
-            Some(object.bytes.clone())
+            Some(Arc::new(object.detached_json()) as SharedJson)
         }
     }
 

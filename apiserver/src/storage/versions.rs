@@ -84,7 +84,7 @@ pub(crate) fn to_storage_version(resource_type: &ResourceType, value: Value) -> 
 /// Returns the JSON of a cached object in the version of `resource_type`.
 pub(crate) fn served_bytes(resource_type: &ResourceType, object: &CachedObject) -> Bytes {
     if is_object_served_as_stored(resource_type, object) {
-        return object.bytes.clone();
+        return object.json();
     }
     codec::to_bytes(&to_served_version(resource_type, object.value()))
 }
@@ -133,5 +133,5 @@ pub(crate) fn bytes_to_serve(
     } else {
         object.decoded_bytes()
     };
-    BYTE_COPIES * object.bytes.len() + READ_COPIES * parsed
+    BYTE_COPIES * object.json_len() + READ_COPIES * parsed
 }

@@ -219,7 +219,7 @@ impl Verbs {
                             .await
                             .map(drop);
                     }
-                    let uid = codec::uid_of(&object.bytes).unwrap_or_default();
+                    let uid = codec::uid_of(&object.json()).unwrap_or_default();
                     self.ensure_deleted(user, &target, uid, delete_options, options)
                         .await
                 });

@@ -242,7 +242,7 @@ impl Verbs {
                 // The search for the UID avoids decoding every claim of the namespace.
                 !others.iter().any(|other| {
                     other.key != claim.key()
-                        && String::from_utf8_lossy(&other.bytes).contains(uid)
+                        && String::from_utf8_lossy(&other.json()).contains(uid)
                         && quota::extended_claim_owner(&other.value()) == Some(owner)
                 })
             }

@@ -171,3 +171,65 @@ async fn masked_custom_resource_follows_a_new_default() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn go_client_gets_protobuf_unless_the_resource_is_custom() {
+    let server = start_with_widgets().await;
+    create_config_map(&server, "a").await;
+    server.must_create(WIDGETS, widget("a", json!({}))).await;
+    let accept = [(
+        "accept",
+        "application/vnd.kubernetes.protobuf,application/json",
+    )];
+    for (path, media_type) in [
+        (CONFIG_MAPS, protobuf::MEDIA_TYPE),
+        (WIDGETS, "application/json"),
+    ] {
+        for suffix in ["", "/a", "?watch=true&timeoutSeconds=1"] {
+            let path = format!("{path}{suffix}");
+            let (code, headers, _) = server.send(Method::GET, &path, &accept, "").await;
+            let content_type = headers["content-type"].to_str().unwrap();
+            assert_eq!(code, 200, "{path}");
+            assert!(
+                content_type.starts_with(media_type),
+                "{path}: {content_type}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn replicas_share_memory_and_are_served_as_they_were_created() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    let server = Server::start().await;
+    let account = json!({"metadata": {"name": "default"}});
+    server
+        .must_create("/api/v1/namespaces/default/serviceaccounts", account)
+        .await;
+    let start = rv(&server.get(PODS).await.1);
+    let mut watch = server
+        .watch(&format!("{PODS}?watch=true&resourceVersion={start}"))
+        .await;
+    let before = server.handle.memory_usage().object_bytes;
+    let args = Vec::from_iter((0..1_000).map(|index| format!("--option-{index}")));
+    let container = json!({"name": "c", "image": "i", "args": args});
+    let mut created = Vec::new();
+    for index in 10..50 {
+        let spec = json!({"containers": [container.clone()]});
+        let pod = json!({"metadata": {"name": format!("web-{index}")}, "spec": spec});
+        let pod = server.must_create(PODS, pod).await;
+        assert_eq!(watch.next().await.unwrap()["object"], pod);
+        created.push(pod);
+    }
+    let added = server.handle.memory_usage().object_bytes - before;
+    let json_bytes: usize = created.iter().map(|pod| pod.to_string().len()).sum();
+    assert!(added < json_bytes / 4, "{added} of {json_bytes} bytes");
+
+    let listed = server.get(PODS).await.1;
+    for (index, pod) in created.iter().enumerate() {
+        for part in ["metadata", "spec", "status"] {
+            assert_eq!(listed["items"][index][part], pod[part]);
+        }
+    }
+    assert_matches_json(&server, PODS).await;
+}

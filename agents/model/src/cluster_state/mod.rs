@@ -304,7 +304,7 @@ macro_rules! cluster_state {
 
             /// Replaces an object's JSON buffer with `json` if their contents are equal, so that
             /// only one copy stays in memory.
-            pub fn share_json(&mut self, kind: Kind, key: &ObjectKey, json: bytes::Bytes) {
+            pub fn share_json(&mut self, kind: Kind, key: &ObjectKey, json: crate::SharedJson) {
                 match kind {
                     $(Kind::$kind => self.$field.share_json(key, json),)*
                     Kind::Pod => self.pods.share_json(key, json),

@@ -267,7 +267,7 @@ impl Pods {
 
     /// Replaces a pod's JSON buffer with `json` if their contents are equal, so that only one copy
     /// stays in memory.
-    pub fn share_json(&mut self, key: &ObjectKey, json: Bytes) {
+    pub fn share_json(&mut self, key: &ObjectKey, json: crate::SharedJson) {
         if let Some(pod) = self.pods.get_mut(key) {
             pod.share_json(json);
         }

@@ -257,11 +257,11 @@ impl Converter {
         for (i, object) in objects
             .iter_mut()
             .enumerate()
-            .filter(|(_, object)| !object.bytes.starts_with(served_prefix.as_bytes()))
+            .filter(|(_, object)| !object.json().starts_with(served_prefix.as_bytes()))
         {
             match conversion.cached(&cache_key(object)) {
                 Some(cached) => *object = cached,
-                None => missing.push((i, object.bytes.len())),
+                None => missing.push((i, object.json_len())),
             }
         }
         let reservation = Reservation::begin();

@@ -132,7 +132,7 @@ impl FlowControlFilter {
             let (_, objects) = cache.snapshot(scope, || Revision::ZERO);
             (count, bytes) = (
                 objects.len(),
-                objects.iter().map(|object| object.memory_bytes()).sum(),
+                objects.iter().map(|object| object.json_len()).sum(),
             );
         }
         Some(if (1..count).contains(&attrs.limit) {

@@ -13,6 +13,7 @@ use kontiki_tree::Value;
 
 use super::encodings::Encodings;
 use super::index::IndexValue;
+use super::replicas::{Replicas, Text};
 use super::selectable::SelectableAttrs;
 use crate::error::Result;
 use crate::memory::objects::READ_COPIES;
@@ -29,12 +30,10 @@ const EVENT_SUFFIX: &[u8] = b"}\n";
 pub(crate) struct CachedObject {
     /// Storage key.
     pub(crate) key: Bytes,
-    /// The object as JSON, including its `resourceVersion`.
-    pub(crate) bytes: Bytes,
     /// Revision of the object's last write.
     pub(crate) revision: Revision,
-    /// The object as a line of a JSON watch stream. `bytes` is a slice of it.
-    event_line: Bytes,
+    /// The object as a line of a JSON watch stream.
+    event_line: Text,
     /// The event type that `event_line` is encoded with.
     event_type: EventType,
     selectable: SelectableAttrs,
@@ -89,13 +88,10 @@ impl CachedObject {
         line.put_slice(event_type.event_prefix());
         let version_span = codec::splice_resource_version(&mut line, stored, revision)?;
         line.put_slice(EVENT_SUFFIX);
-        let line = line.freeze();
-        let bytes = line.slice(event_type.event_prefix().len()..line.len() - EVENT_SUFFIX.len());
         Some(Self {
             key: Bytes::copy_from_slice(key),
-            bytes,
             revision,
-            event_line: line,
+            event_line: Text::Owned(line.freeze()),
             event_type,
             selectable: SelectableAttrs::from_object(&value),
             index_values: IndexValue::of_object(&value),
@@ -107,11 +103,36 @@ impl CachedObject {
         })
     }
 
+    /// Makes the object share its JSON with its replicas.
+    pub(super) fn shared_with(self, replicas: &Replicas) -> Self {
+        Self {
+            event_line: replicas.share(&self.key, self.event_line.to_bytes()),
+            ..self
+        }
+    }
+
+    /// Returns the object as JSON, including its `resourceVersion`.
+    pub(crate) fn json(&self) -> Bytes {
+        self.event_type.object_in(&self.event_line.to_bytes())
+    }
+
+    /// Returns a function like [`Self::json`] that does not keep the other encodings alive.
+    pub(crate) fn detached_json(&self) -> impl Fn() -> Bytes + Send + Sync + use<> {
+        let line = self.event_line.clone();
+        let event_type = self.event_type;
+        move || event_type.object_in(&line.to_bytes())
+    }
+
+    /// Returns the length of [`Self::json`].
+    pub(crate) fn json_len(&self) -> usize {
+        self.event_line.len() - self.event_type.event_prefix().len() - EVENT_SUFFIX.len()
+    }
+
     /// Returns how much memory the object takes when it is parsed.
     pub(crate) fn decoded_bytes(&self) -> usize {
         if self.decoded_bytes.load(Ordering::Relaxed) == 0 {
             self.decoded_bytes
-                .store(estimate::of_json(&self.bytes), Ordering::Relaxed);
+                .store(estimate::of_json(&self.json()), Ordering::Relaxed);
         }
         self.decoded_bytes.load(Ordering::Relaxed)
     }
@@ -138,7 +159,9 @@ impl CachedObject {
     /// Parses the object. A request must have reserved memory for that.
     pub(crate) fn value(&self) -> Value {
         // Cannot fail: the constructor has already parsed these bytes.
-        Fields::STORED_OBJECT.parse(&self.bytes).unwrap_or_default()
+        Fields::STORED_OBJECT
+            .parse(&self.json())
+            .unwrap_or_default()
     }
 
     /// Returns the object without status, annotations and managed fields. The result is cached, so
@@ -202,9 +225,9 @@ impl CachedObject {
     /// Returns the object as a line of a JSON watch stream.
     pub(crate) fn event_line(&self, event_type: EventType) -> Bytes {
         if event_type == self.event_type {
-            self.event_line.clone()
+            self.event_line.to_bytes()
         } else {
-            encode_watch_event(event_type.as_str(), &self.bytes)
+            encode_watch_event(event_type.as_str(), &self.json())
         }
     }
 
@@ -213,7 +236,7 @@ impl CachedObject {
         size_of::<Self>()
             + ENTRY_OVERHEAD_BYTES
             + self.key.len()
-            + self.event_line.len()
+            + self.event_line.own_bytes()
             + self.selectable.memory_bytes()
             + self.index_values.len() * ENTRY_OVERHEAD_BYTES
     }
@@ -237,6 +260,11 @@ impl EventType {
             Self::Modified => "MODIFIED",
             Self::Deleted => "DELETED",
         }
+    }
+
+    /// Returns the object in a watch event line of this type.
+    fn object_in(self, line: &Bytes) -> Bytes {
+        line.slice(self.event_prefix().len()..line.len() - EVENT_SUFFIX.len())
     }
 
     /// Returns the part of a watch event line that precedes the object.
@@ -282,6 +310,7 @@ impl Change {
     pub(crate) fn memory_bytes(&self) -> usize {
         let old = self.old.as_ref().map_or(0, |old| {
             old.memory_bytes()
+                + old.event_line.own_base_bytes()
                 + if self.new.is_none() {
                     old.event_line.len()
                 } else {
@@ -325,7 +354,7 @@ impl Change {
     /// state with the change's revision as its `resourceVersion`.
     pub(crate) fn object_bytes(&self, event_type: EventType) -> Bytes {
         if let (EventType::Added | EventType::Modified, Some(new)) = (event_type, &self.new) {
-            return new.bytes.clone();
+            return new.json();
         }
         let line = self.deleted_line();
         line.slice(
@@ -357,7 +386,7 @@ impl Change {
         let line = || {
             encode_watch_event(
                 EventType::Deleted.as_str(),
-                &codec::replace_resource_version(&old.bytes, old.version_span, self.revision),
+                &codec::replace_resource_version(&old.json(), old.version_span, self.revision),
             )
         };
         // If the object only stopped matching a selector, few watchers need the line, so it is not
@@ -462,7 +491,7 @@ mod tests {
             let line = object.event_line(encoded_as);
             assert_eq!(
                 line.as_ptr().wrapping_add(encoded_as.event_prefix().len()),
-                object.bytes.as_ptr()
+                object.json().as_ptr()
             );
             for event_type in [EventType::Added, EventType::Modified] {
                 let event: Value = serde_json::from_slice(&object.event_line(event_type)).unwrap();
@@ -472,6 +501,16 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn base_counts_as_a_change_once_it_is_replaced() {
+        let object = Arc::into_inner(cached("y", 5)).unwrap();
+        let base = Some(Arc::new(object.shared_with(&Replicas::default())));
+        let memory_of = |old, new| Change::new(Revision::new(9), old, new).memory_bytes();
+        let owned = || Some(cached("y", 5));
+        assert_eq!(memory_of(None, base.clone()), memory_of(None, owned()));
+        assert!(memory_of(base, owned()) >= memory_of(owned(), owned()));
     }
 
     #[test]

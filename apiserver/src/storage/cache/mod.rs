@@ -10,6 +10,7 @@
 //! - `change`, `selectable`: a cached object, and a change to one.
 //! - `encodings`: an object's protobuf and masked forms, and the memory for them.
 //! - `outline`: parses only the fields of an object that the cache needs.
+//! - `replicas`: compresses pods with another pod of their workload.
 //! - `resource`: the objects of one resource type, and a window of its recent changes.
 //! - `index`: finds objects by node, cluster IP or node port.
 //! - `retention`: the size and age limits that all windows share.
@@ -20,6 +21,7 @@ pub(crate) mod encodings;
 pub(crate) mod index;
 mod outline;
 pub(crate) mod quorum;
+mod replicas;
 pub(crate) mod resource;
 mod retention;
 mod selectable;
@@ -31,7 +33,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use change::EventType;
 use encodings::EncodingBudget;
 use kontiki_base::env::Env;
 use kontiki_base::invariant::Invariant;
@@ -342,7 +343,7 @@ impl WatchCache {
         }
         let mut last_error = String::new();
         while cache.phase() == Phase::Loading {
-            match self.list(prefix).await {
+            match self.list(prefix, cache).await {
                 Ok(loaded) => {
                     let prefix = String::from_utf8_lossy(prefix);
                     tracing::debug!(
@@ -369,7 +370,7 @@ impl WatchCache {
         }
     }
 
-    async fn list(&self, prefix: &Bytes) -> Result<InitialList, KvError> {
+    async fn list(&self, prefix: &Bytes, cache: &ResourceCache) -> Result<InitialList, KvError> {
         let mut request = RangeReq {
             limit: FIRST_PAGE_OBJECTS,
             ..RangeReq::new(KeyRange::prefix(prefix.clone()))
@@ -395,7 +396,7 @@ impl WatchCache {
                 .filter(|kv| kv.create_revision < request.at)
                 .count();
             for kv in &page.kvs {
-                match resource::decode_kv(kv, EventType::Added) {
+                match cache.decode(kv) {
                     Some(object) => objects.push(object),
                     None => undecodable.extend([Bytes::copy_from_slice(&kv.key)]),
                 }
@@ -466,9 +467,9 @@ impl WatchCache {
     /// Returns the approximate memory use in bytes of all objects, and of all recent changes.
     pub(crate) fn memory_usage(&self) -> (usize, usize) {
         let caches = self.caches.read();
-        let json_bytes: usize = caches.values().map(|c| c.count_and_bytes().1).sum();
+        let object_bytes: usize = caches.values().map(|cache| cache.memory_bytes()).sum();
         (
-            json_bytes + self.encoding_budget.used_bytes(),
+            object_bytes + self.encoding_budget.used_bytes(),
             self.lock_retention().used_bytes(),
         )
     }

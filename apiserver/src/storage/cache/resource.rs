@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use super::change::{CachedObject, Change, EventType};
 use super::index::{Index, IndexValue};
+use super::replicas::Replicas;
 use crate::storage::undecodable::{MAX_REPORTED_KEYS, list_error};
 
 /// The lifecycle phase of a [`ResourceCache`].
@@ -110,6 +111,10 @@ struct State {
     is_broken: bool,
     /// Sum of [`CachedObject::memory_bytes`] over all objects.
     object_bytes: usize,
+    /// Sum of [`CachedObject::json_len`] over all objects.
+    json_bytes: usize,
+    /// Only the cache of pods has this.
+    replicas: Option<Arc<Replicas>>,
     window: VecDeque<Arc<Change>>,
     /// Index of the first change in the window. The first change that the cache ever received has
     /// index 0.
@@ -131,8 +136,10 @@ struct State {
 impl ResourceCache {
     /// Creates an empty cache that waits for its initial list.
     pub(crate) fn new(resource_type: Arc<ResourceType>) -> Self {
+        let is_pod = resource_type.group.is_empty() && resource_type.plural == "pods";
         let state = State {
             pending: Some(PendingEvents::default()),
+            replicas: is_pod.then(Arc::default),
             ..State::default()
         };
         Self {
@@ -157,6 +164,12 @@ impl ResourceCache {
     /// Returns a receiver that is notified of every change and every phase transition.
     pub(crate) fn subscribe(&self) -> watch::Receiver<(u64, Phase)> {
         self.notifier.subscribe()
+    }
+
+    /// Decodes an object of the initial list.
+    pub(super) fn decode(&self, kv: &KeyValue) -> Option<CachedObject> {
+        let replicas = self.read().replicas.clone();
+        decode_and_share(kv, EventType::Added, replicas.as_deref())
     }
 
     /// Installs the initial list, and applies the events that arrived in the meantime.
@@ -290,10 +303,16 @@ impl ResourceCache {
         self.read().undecodable.contains(key)
     }
 
-    /// Returns the number of objects and their approximate memory use.
+    /// Returns the number of objects and the size of their JSON.
     pub(crate) fn count_and_bytes(&self) -> (usize, usize) {
         let state = self.read();
-        (state.objects.len(), state.object_bytes)
+        (state.objects.len(), state.json_bytes)
+    }
+
+    /// Returns the approximate memory use of the objects.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let state = self.read();
+        state.object_bytes + state.replicas.as_deref().map_or(0, Replicas::memory_bytes)
     }
 
     /// Returns the objects in `scope`, in key order, as of the returned revision. `applied`
@@ -406,11 +425,13 @@ impl State {
 
     fn insert(&mut self, object: Arc<CachedObject>) -> Option<Arc<CachedObject>> {
         self.object_bytes += object.memory_bytes();
+        self.json_bytes += object.json_len();
         let old = self.objects.insert(object.key.clone(), object.clone());
         let old_values = old.as_ref().map_or(&[][..], |old| &old.index_values);
         self.index
             .update(&object.key, old_values, &object.index_values);
         self.object_bytes -= old.as_ref().map_or(0, |old| old.memory_bytes());
+        self.json_bytes -= old.as_ref().map_or(0, |old| old.json_len());
         old
     }
 
@@ -418,6 +439,7 @@ impl State {
         let old = self.objects.remove(key)?;
         self.index.update(key, &old.index_values, &[]);
         self.object_bytes -= old.memory_bytes();
+        self.json_bytes -= old.json_len();
         check!(
             Invariant::CacheIndexed,
             self.objects.is_empty() == (self.object_bytes == 0),
@@ -448,7 +470,9 @@ impl State {
                 EventType::Added
             };
             let new = match event.kind {
-                EventKind::Put => decode_kv(&event.kv, event_type).map(Arc::new),
+                EventKind::Put => {
+                    decode_and_share(&event.kv, event_type, self.replicas.as_deref()).map(Arc::new)
+                }
                 EventKind::Delete => None,
             };
             self.is_broken |= event.kind == EventKind::Put && new.is_none();
@@ -492,11 +516,23 @@ pub(crate) fn decode_kv(kv: &KeyValue, event_type: EventType) -> Option<CachedOb
     object
 }
 
+fn decode_and_share(
+    kv: &KeyValue,
+    event_type: EventType,
+    replicas: Option<&Replicas>,
+) -> Option<CachedObject> {
+    let object = decode_kv(kv, event_type)?;
+    Some(match replicas {
+        Some(replicas) => object.shared_with(replicas),
+        None => object,
+    })
+}
+
 /// Returns how many of these objects to send to a watcher in one batch. Batches are limited because
 /// every watcher copies its batch.
 pub(crate) fn watch_batch_len<'a>(objects: impl Iterator<Item = &'a Arc<CachedObject>>) -> usize {
     let bytes_before = objects.scan(0, |sum, object| {
-        Some(std::mem::replace(sum, *sum + object.bytes.len()))
+        Some(std::mem::replace(sum, *sum + object.json_len()))
     });
     bytes_before
         .take(limits::MAX_WATCHER_BATCH)

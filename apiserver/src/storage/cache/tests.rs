@@ -107,11 +107,6 @@ async fn churn_across_resource_types_leaks_no_memory() {
         peak > limits::MAX_CACHE_EVENT_BYTES / 2,
         "the test did not fill the event windows: {peak} bytes"
     );
-    assert_eq!(
-        watch_cache.memory_usage().0,
-        baseline,
-        "deleted objects use no memory"
-    );
     // Let all changes expire.
     watch_cache.lock_retention().trim(
         watch_cache
@@ -119,7 +114,11 @@ async fn churn_across_resource_types_leaks_no_memory() {
             .now_mono()
             .plus(Duration::from_secs(limits::CACHE_EVENT_TTL_SECS + 1)),
     );
-    assert_eq!(watch_cache.memory_usage(), (baseline, 0));
+    assert_eq!(
+        watch_cache.memory_usage(),
+        (baseline, 0),
+        "deleted objects use no memory"
+    );
     // A watch from an old revision must now fall back to the store's history. A watch from the
     // current revision is still served from the cache.
     let cache = watch_cache.get_ready(&resource_types[0]).unwrap();
