@@ -105,7 +105,8 @@ impl EventCorrelator {
             self.prune(now);
             self.next_prune = now.plus(PRUNE_INTERVAL);
         }
-        if !self.take_token(event, now) {
+        // A combined event also stands for other objects than the one that it names.
+        if event.count == 1 && !self.take_token(event, now) {
             return Correlation::Drop;
         }
         let message = self.aggregate_message(event, now);
@@ -248,6 +249,20 @@ mod tests {
             Correlation::Drop,
             "the token bucket refills"
         );
+    }
+
+    #[test]
+    fn noisy_object_does_not_suppress_a_combined_event() {
+        let mut correlator = EventCorrelator::default();
+        for _ in 0..SPAM_BURST {
+            correlator.correlate(&pod_event("noisy", "a"), MonoTime::default());
+        }
+        let combined = QueuedEvent {
+            count: 500,
+            ..pod_event("noisy", "b")
+        };
+        let correlation = correlator.correlate(&combined, MonoTime::default());
+        assert!(matches!(correlation, Correlation::Create(..)));
     }
 
     #[test]
