@@ -3,7 +3,7 @@
 //! With [`Presence::Explicit`], a message has only the fields that the JSON has, in the JSON's
 //! order, so that clients can tell which are set. With [`Presence::Go`], each message is then
 //! rearranged into the bytes that Go writes: fields in the order of their numbers, and zero values
-//! for the absent ones that are not pointers.
+//! for the absent ones that are not pointers. The JSON parser limits the depth.
 
 use std::fmt;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use serde::de::{
 use serde_json::value::RawValue;
 
 use super::wire::{put_bytes, put_double, put_int, put_length, put_message};
-use super::{EncodeError, MAGIC, MAX_DEPTH, Presence};
+use super::{EncodeError, MAGIC, Presence};
 use crate::json::Key;
 use crate::schema::messages::{
     Cardinality, Field, FieldKind, JsonShape, Message, MessageId, MessageTable,
@@ -80,7 +80,6 @@ pub fn encode_text(id: MessageId, json: &[u8]) -> Result<Vec<u8>, EncodeError> {
     let mut encoder = Encoder::new(Presence::Go, Vec::with_capacity(json.len()));
     match encoder.put_fields(id, &mut serde_json::Deserializer::from_slice(json)) {
         Ok(()) => Ok(encoder.out),
-        Err(_) if encoder.depth > MAX_DEPTH => Err(EncodeError::TooDeep),
         Err(cause) => Err(EncodeError::WrongType {
             path: encoder.error_path.join("."),
             cause: format!("{:.200}", without_position(&cause)),
@@ -107,8 +106,6 @@ struct Encoder {
     spans: Vec<Span>,
     /// Holds a message while it is rearranged.
     scratch: Vec<u8>,
-    /// The number of open messages. After an error, it is the depth of the error.
-    depth: u32,
     error_path: Vec<&'static str>,
 }
 
@@ -126,7 +123,6 @@ impl Encoder {
             out,
             spans: Vec::new(),
             scratch: Vec::new(),
-            depth: 0,
             error_path: Vec::new(),
         }
     }
@@ -155,21 +151,6 @@ impl Encoder {
         if self.presence == Presence::Explicit || raw.get() != "null" {
             put_bytes(&mut self.out, 1, raw.get().as_bytes());
         }
-        Ok(())
-    }
-
-    fn put_nested<E: Error>(
-        &mut self,
-        number: u32,
-        write: impl FnOnce(&mut Self) -> Result<(), E>,
-    ) -> Result<(), E> {
-        self.depth += 1;
-        // A typed message is encoded from text, whose depth the parser limits.
-        if self.presence == Presence::Go && self.depth > MAX_DEPTH {
-            return Err(E::custom(EncodeError::TooDeep));
-        }
-        put_message(self, number, write)?;
-        self.depth -= 1;
         Ok(())
     }
 
@@ -307,8 +288,9 @@ impl<'de> Visitor<'de> for Fields<'_> {
             _ => return Err(Error::invalid_type(Unexpected::Map, &self)),
         };
         let message = schema.message().expect("a schema is a message");
-        self.encoder
-            .put_nested(schema.number, |this| this.put_object(message, map))
+        put_message(self.encoder, schema.number, |this| {
+            this.put_object(message, map)
+        })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<(), A::Error> {
@@ -458,7 +440,7 @@ impl<'de> DeserializeSeed<'de> for Single<'_> {
                 let bytes = STANDARD.decode(&*Key::deserialize(json)?.0);
                 put_bytes(out, number, &bytes.map_err(Error::custom)?);
             }
-            FieldKind::Msg(id) => encoder.put_nested(number, |this| this.put_fields(id, json))?,
+            FieldKind::Msg(id) => put_message(encoder, number, |this| this.put_fields(id, json))?,
         }
         Ok(())
     }

@@ -103,9 +103,6 @@ pub enum EncodeError {
         path: String,
         cause: String,
     },
-    /// The object is nested more deeply than [`MAX_DEPTH`].
-    #[error("object is nested too deeply")]
-    TooDeep,
 }
 
 impl EncodeError {
@@ -114,7 +111,7 @@ impl EncodeError {
     pub const fn code(&self) -> Code {
         match self {
             Self::UnknownKind(_) => Code::NotAcceptable,
-            Self::WrongType { .. } | Self::TooDeep => Code::Internal,
+            Self::WrongType { .. } => Code::Internal,
         }
     }
 }

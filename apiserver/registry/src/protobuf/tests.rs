@@ -187,11 +187,11 @@ fn errors_name_the_field() {
 fn depth_and_size_are_bounded() {
     // `JSONSchemaProps` is recursive through its field `not`.
     let gvk = Gvk::from_api_version("apiextensions.k8s.io/v1", "JSONSchemaProps");
-    let mut deep = json!({});
-    for _ in 0..=MAX_DEPTH {
-        deep = json!({ "not": deep });
-    }
-    assert_eq!(encode_message(&gvk, &deep), Err(EncodeError::TooDeep));
+    let nested =
+        |key, depth| (1..depth).fold(json!({}), |inner, _| Value::from_iter([(key, inner)]));
+    encode_message(&gvk, &nested("not", 2 * limits::MAX_BODY_DEPTH)).unwrap_err();
+    // Whatever is stored must be served, although each of these levels takes two messages.
+    encode_message(&gvk, &nested("items", limits::MAX_OBJECT_DEPTH)).unwrap();
     let not = MessageTable::get()
         .message(MessageTable::get().find_kind(&gvk).unwrap())
         .fields
