@@ -124,7 +124,7 @@ fn parse_view(clause: &AcceptClause<'_>) -> Option<View> {
     }
 }
 
-/// Whether a resource has a protobuf message. Custom resources do not.
+/// Whether objects can be sent as protobuf. Custom resources cannot, and neither can WebSockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protobuf {
     Available,

@@ -25,6 +25,7 @@ use crate::response::basic::{respond, value_response, with_newline};
 use crate::storage::Target;
 use crate::util::env::EnvExt as _;
 use crate::verbs::commit::WriteResult;
+use crate::websocket;
 
 /// Header in which a controller sends its fencing term.
 const FENCE_HEADER: &str = "kontiki-fence-term";
@@ -109,9 +110,11 @@ impl RestRequest {
 
     /// Negotiates the response format.
     pub(crate) fn response_format(&self) -> Result<ResponseFormat> {
-        let messages = match self.resource_type.custom_schema {
-            Some(_) => Protobuf::Unavailable,
-            None => Protobuf::Available,
+        let is_custom = self.resource_type.custom_schema.is_some();
+        let messages = if is_custom || websocket::is_upgrade_request(&self.headers) {
+            Protobuf::Unavailable
+        } else {
+            Protobuf::Available
         };
         let mut format = negotiate::response_format(self.header("accept"), messages)?;
         let user_agent = self.header("user-agent");

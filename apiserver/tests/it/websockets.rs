@@ -351,6 +351,20 @@ async fn watch_accepts_a_bearer_token_as_subprotocol() {
 }
 
 #[tokio::test]
+async fn watch_falls_back_to_json_for_a_client_that_prefers_protobuf() {
+    let server = Server::start().await;
+    let headers = format!(
+        "{WEBSOCKET_HEADERS}Authorization: Bearer admintoken\r\n\
+         Accept: application/vnd.kubernetes.protobuf,application/json\r\n"
+    );
+    let (head, stream) =
+        request_upgrade(&server, "", "GET /api/v1/namespaces?watch=1", &headers).await;
+    assert!(head.starts_with("http/1.1 101 "), "{head}");
+    let (_, event) = WebSocketClient(stream).read_text().await;
+    assert!(event.starts_with(r#"{"type":"ADDED""#), "{event}");
+}
+
+#[tokio::test]
 async fn logs_are_streamed_as_websocket_messages() {
     let server = logs::start_with_log_agent(3).await;
     for (protocol, kind, first, second) in [
