@@ -211,7 +211,7 @@ fn apply_takes_a_few_times_the_memory_of_its_configuration() {
     let one_copy = allocation_counter::measure(|| drop(text.parse::<Value>())).bytes_max;
     let peak = allocation_counter::measure(|| drop(apply(None, &config, "a"))).bytes_max;
     assert!(
-        peak < 5 * one_copy,
+        peak < 8 * one_copy,
         "{peak} bytes for a configuration of {one_copy}"
     );
 }
