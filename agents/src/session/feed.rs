@@ -1,8 +1,7 @@
 //! Serves the node feed: one task sends the publisher's updates to all `Feed` streams of a server.
 //!
-//! After each round of updates the task pauses in proportion to the number of recipients. A small
-//! cluster therefore sees a change at once, while in a large one changes are coalesced and sending
-//! takes a bounded share of the processor.
+//! The rate of updates is limited. Occasional changes are sent at once, while frequent ones are
+//! coalesced, so that sending takes a bounded share of the processor.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +19,9 @@ use tokio::sync::mpsc::{self};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::feed_rate::RateLimit;
 use crate::informer::Caches;
 
-/// With 5,000 nodes, a change that concerns all of them waits for up to 2 s.
-const PAUSE_PER_RECIPIENT: Duration = Duration::from_micros(400);
-const MIN_PAUSE: Duration = Duration::from_millis(2);
 /// The number of nodes that are handled before other tasks get a turn.
 const NODES_PER_STEP: usize = 32;
 /// How long new streams wait for earlier ones to send their first update, which can have megabytes.
@@ -123,9 +120,9 @@ impl Sender {
         self.streams.lock()
     }
 
-    async fn pause(&self, recipients: usize) {
-        let pause = PAUSE_PER_RECIPIENT * u32::try_from(recipients).unwrap_or(u32::MAX);
-        self.caches.env.sleep(pause.max(MIN_PAUSE)).await;
+    async fn pause(&self, limit: &mut RateLimit, recipients: usize) {
+        let env = &self.caches.env;
+        env.sleep(limit.charge(recipients, env.now_mono())).await;
     }
 
     /// Queues an update, or ends the stream of a node that has disconnected or fallen behind.
@@ -162,14 +159,16 @@ impl Sender {
     }
 
     async fn send_shared_changes(&self) {
+        let mut limit = RateLimit::default();
         loop {
             self.caches.feed.staged.notified().await;
-            self.pause(self.flush()).await;
+            self.pause(&mut limit, self.flush()).await;
         }
     }
 
     async fn send_node_changes(&self) {
         let caches = &self.caches;
+        let mut limit = RateLimit::default();
         loop {
             caches.feed.outdated.notified().await;
             let nodes = caches.feed.with(|feed| feed.take_outdated_nodes());
@@ -184,12 +183,13 @@ impl Sender {
                     tokio::task::yield_now().await;
                 }
             }
-            self.pause(nodes.len()).await;
+            self.pause(&mut limit, nodes.len()).await;
         }
     }
 
     async fn admit_streams(&self, mut new_streams: mpsc::Receiver<NewStream>) {
         let mut batch = Vec::new();
+        let mut limit = RateLimit::default();
         while new_streams.recv_many(&mut batch, usize::MAX).await > 0 {
             let mut waiting = std::mem::take(&mut batch).into_iter();
             // A node may come from a server with newer caches, and must not be set back.
@@ -209,7 +209,7 @@ impl Sender {
                     () = self.caches.env.sleep(FIRST_UPDATE_TIMEOUT) => {}
                 }
             }
-            self.pause(recipients).await;
+            self.pause(&mut limit, recipients).await;
         }
     }
 

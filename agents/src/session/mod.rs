@@ -26,6 +26,7 @@ mod auth;
 mod config;
 mod duplicate;
 mod feed;
+mod feed_rate;
 mod liveness;
 mod machine;
 mod pods;
