@@ -14,6 +14,7 @@
 //! - `machine`, `duplicate`: refuse a second machine that claims to be the same node.
 //! - `pods`: builds the pod sets that are sent to the agent.
 //! - `feed`: serves the node feed, a second stream with Services, nodes and NetworkPolicies.
+//! - `feed_rate`: limits the rate of its updates.
 //! - `statuses`: writes the pod statuses that the agent reports.
 //! - `status_patch`: the parts of a pod's status that a node owns, and the patch that replaces
 //!   them.

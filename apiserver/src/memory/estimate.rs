@@ -5,7 +5,8 @@ use kontiki_proto::wire::fields;
 use kontiki_registry::json::after_string;
 use kontiki_tree::Value;
 
-/// A map is a B-tree. Each node has this size and up to 11 entries, and a split leaves it 6.
+/// A large map is a B-tree. Each node has at most this size and 11 entries, and a split leaves it
+/// 6. A small map is a vector, which takes less.
 const NODE_BYTES: usize = 640;
 const ENTRIES_PER_NODE: usize = 6;
 
