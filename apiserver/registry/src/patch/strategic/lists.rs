@@ -180,15 +180,8 @@ fn merge_keyed(
         .iter()
         .map(|v| optional_key(v, key).unwrap_or_default())
         .collect();
-    Ok(Value::Array(
-        normalize_order(
-            original,
-            keys,
-            key_order.as_deref().unwrap_or(&patch_keys),
-            &server_positions,
-        )
-        .into(),
-    ))
+    let order = key_order.as_deref().unwrap_or(&patch_keys);
+    Ok(normalize_order(original, keys, order, &server_positions).into())
 }
 
 /// Removes the directives from a new element. Its nulls are kept; decoding drops them later.
@@ -220,15 +213,8 @@ fn merge_scalars(
         }
     }
     let keys = original.iter().map(go_format).collect();
-    Ok(Value::Array(
-        normalize_order(
-            original,
-            keys,
-            key_order.as_deref().unwrap_or(&patch_keys),
-            &server_positions,
-        )
-        .into(),
-    ))
+    let order = key_order.as_deref().unwrap_or(&patch_keys);
+    Ok(normalize_order(original, keys, order, &server_positions).into())
 }
 
 /// Checks that every element of the patch is in the `$setElementOrder` list, in the same relative
