@@ -25,6 +25,9 @@ pub struct Plan {
     pub requeue_delay: Option<Duration>,
     /// The actions do not depend on each other, so a failed action does not stop the rest.
     pub independent: bool,
+    /// The key's next change need not wait for the controller's minimum interval. Ignored if the
+    /// previous reconcile also wrote, so that a loop stays slow.
+    pub skips_interval: bool,
     /// The objects whose `scale` the controller needs before it can plan any action. The
     /// runtime reads them into the cluster state, and reconciles the key again.
     pub scale_reads: BTreeSet<ScaleSource>,

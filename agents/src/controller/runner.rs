@@ -357,13 +357,18 @@ impl Runner {
             outcome = tracing::field::Empty
         );
         let result = executor.execute(plan).instrument(span.clone()).await;
-        let outcome = self.handle_result(key, result);
+        let outcome = self.handle_result(key, result, plan.skips_interval);
         span.record("outcome", outcome.as_str());
         outcome
     }
 
     /// Stores the writes and the failure of a plan, and decides when to requeue the key.
-    fn handle_result(&self, key: &ReconcileRequest, result: PlanResult) -> Outcome {
+    fn handle_result(
+        &self,
+        key: &ReconcileRequest,
+        result: PlanResult,
+        skips_interval: bool,
+    ) -> Outcome {
         let (outcome, failure) = match result.stopped {
             None => (Outcome::Done, None),
             Some(StopReason::Requeue) => {
@@ -420,7 +425,10 @@ impl Runner {
         if result.written.is_empty() && failure.is_none() {
             self.reconcile_states().remove(key);
         } else {
-            let not_before = self.caches.env.now_mono().plus(key.controller.min_interval);
+            let mut not_before = self.caches.env.now_mono();
+            if !skips_interval || self.reconcile_states().contains_key(key) {
+                not_before = not_before.plus(key.controller.min_interval);
+            }
             self.reconcile_states().insert(
                 key.clone(),
                 ReconcileState {
@@ -476,9 +484,11 @@ const fn is_reportable(code: Code, verb: Verb) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_base::Revision;
     use kontiki_base::env::Env;
     use kontiki_client::ApiConfig;
     use kontiki_client::error::ApiError;
+    use kontiki_control::Kind;
     use kontiki_control::controllers::Controller;
     use kontiki_proto::env::SystemEnv;
 
@@ -528,8 +538,27 @@ mod tests {
                 }),
                 ..PlanResult::default()
             };
-            assert_eq!(runner.handle_result(&key, result), Outcome::Retry);
+            assert_eq!(runner.handle_result(&key, result, false), Outcome::Retry);
             assert_eq!(runner.reconcile_states().contains_key(&key), is_reported);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_first_of_consecutive_plans_skips_the_interval() {
+        const BATCHING: Controller = Controller {
+            min_interval: Duration::from_secs(3600),
+            ..SLOW
+        };
+        let (runner, mut key) = runner_and_key();
+        key.controller = &BATCHING;
+        for has_to_wait in [false, true] {
+            let result = PlanResult {
+                written: vec![ExpectedWrite::Upsert(Kind::Pod, Revision::new(1))],
+                ..PlanResult::default()
+            };
+            runner.handle_result(&key, result, true);
+            let not_before = runner.reconcile_states()[&key].not_before;
+            assert_eq!(not_before > runner.caches.env.now_mono(), has_to_wait);
         }
     }
 

@@ -390,6 +390,18 @@ fn endpoints(c: &Cluster) -> Vec<Value> {
 }
 
 #[test]
+fn only_the_placeholder_slice_starts_no_interval() {
+    for (replicas, skips_interval) in [(0, true), (1, false)] {
+        let mut c = Cluster::new(8);
+        deploy_web(&mut c, replicas);
+        c.apply(service(json!({ "app": "web" })));
+        let plan = c.run_controller(&network::endpointslice::CONTROLLER, &key("svc"));
+        assert_eq!(plan.actions.len(), 1);
+        assert_eq!(plan.skips_interval, skips_interval, "{replicas} replicas");
+    }
+}
+
+#[test]
 fn endpoints_and_endpoint_slices_track_pods() {
     let mut c = Cluster::new(8);
     c.apply(service(json!({ "app": "web" })));

@@ -142,7 +142,13 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         changes.finalize(&template, &mut name_generator, &mut plan);
     }
     skip_creates_during_deletion(&service.metadata, state, &mut plan);
+    // The first endpoint of a new Service must not wait because of the placeholder.
+    plan.skips_interval = !plan.is_noop() && plan.actions.iter().all(creates_placeholder);
     plan
+}
+
+fn creates_placeholder(action: &Action) -> bool {
+    matches!(action, Action::Create { object, .. } if object["endpoints"] == json!([]))
 }
 
 /// Nothing updates the readiness of a deleted node's pods until they are garbage-collected.
