@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use prost::Message as _;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 /// The files to compile. These paths and the files' imports are relative to the crate root.
 const PROTO_FILES: &[&str] = &[
@@ -39,8 +40,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let descriptors = protox::compile(PROTO_FILES, [&root])?;
     std::fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    std::fs::write(out_dir.join("methods.rs"), method_table(&descriptors))?;
     tonic_prost_build::configure()
         .bytes(".")
         .compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Returns a Rust expression with the full name of each service and the names of its methods.
+fn method_table(descriptors: &FileDescriptorSet) -> String {
+    let mut rows = Vec::new();
+    for file in &descriptors.file {
+        for service in &file.service {
+            let name = format!("{}.{}", file.package(), service.name());
+            let methods = Vec::from_iter(service.method.iter().map(|method| method.name()));
+            rows.push(format!("({name:?}, &{methods:?})"));
+        }
+    }
+    format!("&[{}]", rows.join(", "))
 }

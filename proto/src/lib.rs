@@ -166,7 +166,14 @@ pub fn descriptors_of(services: &[&str]) -> prost_types::FileDescriptorSet {
     }
 }
 
-/// Returns [`DESCRIPTORS`], decoded.
+/// Returns the method names of the service with this full name, or none if it is unknown.
+pub fn methods_of(service: &str) -> &'static [&'static str] {
+    const SERVICES: &[(&str, &[&str])] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+    let found = SERVICES.iter().find(|(name, _)| *name == service);
+    found.map_or(&[], |(_, methods)| methods)
+}
+
+/// Returns [`DESCRIPTORS`], decoded. The first call allocates about 10 MB, which are never freed.
 pub fn pool() -> &'static prost_reflect::DescriptorPool {
     static POOL: std::sync::LazyLock<prost_reflect::DescriptorPool> =
         std::sync::LazyLock::new(|| {

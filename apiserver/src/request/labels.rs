@@ -50,14 +50,9 @@ pub(crate) struct RequestLabels {
 
 impl RequestLabels {
     pub(crate) fn for_grpc(service: &str, method: &str, is_typed: bool) -> Self {
-        let served = || {
-            kontiki_proto::pool()
-                .get_service_by_name(service)?
-                .methods()
-                .find(|m| m.name() == method)
-        };
-        let is_known =
-            is_typed || LIBRARY_METHODS.contains(&(service, method)) || served().is_some();
+        let is_known = is_typed
+            || LIBRARY_METHODS.contains(&(service, method))
+            || kontiki_proto::methods_of(service).contains(&method);
         let (verb, resource) = if is_known {
             (method, service)
         } else {

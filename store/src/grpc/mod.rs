@@ -128,15 +128,12 @@ pub(crate) fn router(service: &Arc<Service>) -> axum::Router {
 fn init_rpc_metrics(service: &Service) {
     let codes = || (0..=16).map(|code| middleware::go_code_name(tonic::Code::from_i32(code)));
     for name in middleware::SERVICES {
-        let Some(descriptor) = kontiki_proto::pool().get_service_by_name(name) else {
-            continue;
-        };
-        for method in descriptor.methods() {
-            let grpc_type = middleware::grpc_type_of(name, method.name());
+        for method in kontiki_proto::methods_of(name) {
+            let grpc_type = middleware::grpc_type_of(name, method);
             let rpc = RpcLabels {
                 grpc_type,
                 grpc_service: (*name).to_owned(),
-                grpc_method: method.name().to_owned(),
+                grpc_method: (*method).to_owned(),
             };
             service.metrics.init_rpc_counters(&rpc, codes());
         }
