@@ -356,7 +356,7 @@ impl Storage {
                     .watch_cache
                     .wait_for_revision(revision, CACHE_SYNC_TIMEOUT)
                     .await
-                    && let Some(cache) = self.cache_for_list(&selection.resource_type).await
+                    && let Some(cache) = self.cache_for_list(selection, limit).await
                 {
                     selection.check_decodable(&cache)?;
                     let (revision, objects) = self.select_from_cache(&cache, selection).await?;
@@ -366,7 +366,7 @@ impl Storage {
                     .await
             }
             // As in kube-apiserver, a list at resourceVersion 0 ignores the limit.
-            ListSource::Any => match self.cache_for_list(&selection.resource_type).await {
+            ListSource::Any => match self.cache_for_list(selection, limit).await {
                 Some(cache) => {
                     selection.check_decodable(&cache)?;
                     let (revision, objects) = self.select_from_cache(&cache, selection).await?;
@@ -388,10 +388,20 @@ impl Storage {
     /// outnumber all other objects. kube-apiserver never caches them.
     async fn cache_for_list(
         &self,
-        resource_type: &Arc<ResourceType>,
+        selection: &Selection,
+        limit: usize,
     ) -> Option<Arc<ResourceCache>> {
+        let resource_type = &selection.resource_type;
+        let reads_all_objects = selection.namespace.is_empty()
+            && selection.single_key().is_none()
+            && (limit == 0 || !selection.is_unfiltered());
         if resource_type.key_prefix == "/registry/events" {
             self.watch_cache.get_ready(resource_type)
+        } else if reads_all_objects {
+            // The store would take as long as the cache needs to load, and slow that down.
+            self.watch_cache
+                .wait_until_loaded(resource_type, CACHE_SYNC_TIMEOUT)
+                .await
         } else {
             self.ensure_cache(resource_type).await
         }

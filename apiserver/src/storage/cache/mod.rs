@@ -304,13 +304,37 @@ impl WatchCache {
             return Some(cache);
         }
         let cache = self.register(resource_type);
+        (self.wait_for_phase(&cache, timeout).await == Phase::Ready).then_some(cache)
+    }
+
+    /// Like [`Self::get_or_load`], but gives up only if the load makes no progress for `timeout`.
+    pub(crate) async fn wait_until_loaded(
+        self: &Arc<Self>,
+        resource_type: &Arc<ResourceType>,
+        timeout: Duration,
+    ) -> Option<Arc<ResourceCache>> {
+        if let Some(cache) = self.get_ready(resource_type) {
+            return Some(cache);
+        }
+        let cache = self.register(resource_type);
+        loop {
+            let progress = cache.load_progress();
+            match self.wait_for_phase(&cache, timeout).await {
+                Phase::Ready => return Some(cache),
+                Phase::Loading if cache.load_progress() > progress => {}
+                Phase::Loading | Phase::Terminated => return None,
+            }
+        }
+    }
+
+    /// Returns the phase of a cache once it has finished loading, or after `timeout`.
+    async fn wait_for_phase(&self, cache: &ResourceCache, timeout: Duration) -> Phase {
         let mut updates = cache.subscribe();
-        let ready = updates.wait_for(|(_, phase)| *phase != Phase::Loading);
-        let phase = tokio::select! {
-            phase = ready => phase.ok()?.1,
-            () = self.env.sleep(timeout) => return None,
-        };
-        (phase == Phase::Ready).then_some(cache)
+        tokio::select! {
+            _ = updates.wait_for(|(_, phase)| *phase != Phase::Loading) => {}
+            () = self.env.sleep(timeout) => {}
+        }
+        cache.phase()
     }
 
     fn register(self: &Arc<Self>, resource_type: &Arc<ResourceType>) -> Arc<ResourceCache> {
@@ -401,6 +425,7 @@ impl WatchCache {
                     None => undecodable.extend([Bytes::copy_from_slice(&kv.key)]),
                 }
             }
+            cache.record_load_progress(objects.len());
             match page.kvs.last() {
                 Some(last) if page.more => request.range.start = key_after(&last.key),
                 _ => break,

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use kontiki_base::invariant::Invariant;
@@ -98,6 +99,7 @@ pub(crate) struct ResourceCache {
     state: RwLock<State>,
     /// Publishes the total number of changes so far, and the phase.
     notifier: watch::Sender<(u64, Phase)>,
+    load_progress: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -146,6 +148,7 @@ impl ResourceCache {
             resource_type,
             state: RwLock::new(state),
             notifier: watch::Sender::new((0, Phase::Loading)),
+            load_progress: AtomicUsize::new(0),
         }
     }
 
@@ -164,6 +167,16 @@ impl ResourceCache {
     /// Returns a receiver that is notified of every change and every phase transition.
     pub(crate) fn subscribe(&self) -> watch::Receiver<(u64, Phase)> {
         self.notifier.subscribe()
+    }
+
+    /// Returns the most objects that an attempt at the initial list has read. Attempts that keep
+    /// failing at the same object make no progress.
+    pub(super) fn load_progress(&self) -> usize {
+        self.load_progress.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_load_progress(&self, objects: usize) {
+        self.load_progress.fetch_max(objects, Ordering::Relaxed);
     }
 
     /// Decodes an object of the initial list.

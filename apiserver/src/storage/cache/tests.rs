@@ -1,17 +1,21 @@
-//! Tests that the watch cache's memory use depends on the current objects, not on their history.
+//! Tests how the watch cache loads, and that its memory use depends on the current objects, not on
+//! their history.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_base::env::Env;
-use kontiki_base::kv::{DeleteReq, PutReq};
-use kontiki_base::{KeyRange, Revision, limits};
+use kontiki_base::kv::{DeleteReq, KvStatus, PutReq, RangeRes, Txn, TxnRes, WatchStream};
+use kontiki_base::{BoxFuture, KeyRange, LeaseId, Revision, Term, limits};
 use kontiki_mvcc::{Command, LocalKv};
 use kontiki_proto::env::SystemEnv;
 use kontiki_registry::resource_table::Registry;
 
 use super::*;
+use crate::storage::Storage;
+use crate::storage::list::{ListRequest, Selection};
 
 /// Starts a watch cache on an in-memory store.
 fn start_watch_cache(kv: &LocalKv) -> Arc<WatchCache> {
@@ -155,6 +159,99 @@ async fn cache_of_unserved_resource_type_is_dropped() {
     );
     assert!(watch_cache.get_ready(&removed).is_none() && watch_cache.get_ready(&kept).is_some());
     assert_eq!(watch_cache.object_counts(), [("configmaps".to_owned(), 1)]);
+}
+
+/// A store that takes two seconds for each page of objects.
+struct SlowKv {
+    inner: LocalKv,
+    objects_read: AtomicUsize,
+    /// Pages after the first one fail, as if they needed a missing encryption key.
+    fails: bool,
+}
+
+impl Kv for SlowKv {
+    fn range(&self, request: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
+        Box::pin(async move {
+            let is_later_page = request.at > Revision::ZERO;
+            let page = self.inner.range(request).await?;
+            if !page.kvs.is_empty() {
+                tokio::time::sleep(Duration::from_secs(2)).await;
+            }
+            if self.fails && is_later_page {
+                return Err(KvError::Internal("no key".into()));
+            }
+            self.objects_read
+                .fetch_add(page.kvs.len(), Ordering::Relaxed);
+            Ok(page)
+        })
+    }
+    fn watch(&self, request: WatchReq) -> BoxFuture<'_, Result<Box<dyn WatchStream>, KvError>> {
+        self.inner.watch(request)
+    }
+    fn txn(&self, txn: Txn, fence: Option<Term>) -> BoxFuture<'_, Result<TxnRes, KvError>> {
+        self.inner.txn(txn, fence)
+    }
+    fn grant(&self, seconds: i64) -> BoxFuture<'_, Result<LeaseId, KvError>> {
+        self.inner.grant(seconds)
+    }
+    fn compact(&self, revision: Revision) -> BoxFuture<'_, Result<(), KvError>> {
+        self.inner.compact(revision)
+    }
+    fn status(&self) -> KvStatus {
+        self.inner.status()
+    }
+    fn status_changed(&self, seen: KvStatus) -> BoxFuture<'_, ()> {
+        self.inner.status_changed(seen)
+    }
+}
+
+const SLOW_OBJECTS: usize = 3 * MAX_PAGE_OBJECTS;
+
+/// Lists ConfigMaps from a new server with a [`SlowKv`].
+async fn list_while_loading(
+    limit: usize,
+    fails: bool,
+) -> (crate::error::Result<usize>, Arc<Storage>, Arc<SlowKv>) {
+    let kv = Arc::new(SlowKv {
+        inner: LocalKv::new(),
+        objects_read: AtomicUsize::new(0),
+        fails,
+    });
+    let storage = Arc::new(Storage::new(kv.clone(), Arc::new(SystemEnv::new())));
+    let config_maps = storage.builtin_type("", "v1", "configmaps");
+    (0..SLOW_OBJECTS).for_each(|n| put(&kv.inner, &config_maps, n, 0));
+    tokio::spawn(storage.watch_cache.clone().run());
+    let request = ListRequest {
+        selection: Selection::all(&config_maps, ""),
+        revision: None,
+        version_match: None,
+        limit,
+        continue_token: None,
+    };
+    let page = storage.list_page(&request).await;
+    (page.map(|page| page.items.len()), storage, kv)
+}
+
+#[tokio::test(start_paused = true)]
+async fn complete_list_waits_for_a_slow_load_instead_of_repeating_it() {
+    let (listed, _, kv) = list_while_loading(0, false).await;
+    assert_eq!(listed.unwrap(), SLOW_OBJECTS);
+    assert_eq!(kv.objects_read.load(Ordering::Relaxed), SLOW_OBJECTS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_of_a_list_does_not_wait_for_a_slow_load() {
+    let (listed, storage, _) = list_while_loading(10, false).await;
+    assert_eq!(listed.unwrap(), 10);
+    let config_maps = storage.builtin_type("", "v1", "configmaps");
+    assert!(storage.watch_cache.get_ready(&config_maps).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn complete_list_reports_why_the_load_keeps_failing() {
+    let listing = tokio::time::timeout(Duration::from_secs(60), list_while_loading(0, true));
+    let error = listing.await.unwrap().0.unwrap_err();
+    assert!(error.to_string().contains("no key"), "{error}");
 }
 
 #[test]
