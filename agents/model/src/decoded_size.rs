@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Volume};
+use memchr::memchr2;
 
 /// An estimate for the items of other lists, and for a node of a map.
 const STRUCT_BYTES: usize = 400;
@@ -18,37 +19,38 @@ pub fn of_json(mut json: &[u8]) -> usize {
     // For each open list, the size of its items. `None` for an open object.
     let mut open = Vec::new();
     let mut name: &[u8] = &[];
-    let mut skipped_from = usize::MAX;
     while let Some(&byte) = json.split_off_first() {
-        let size = match byte {
+        match byte {
             b'"' => {
                 name = take_string(&mut json);
-                STRING_BYTES + name.len()
+                total += STRING_BYTES + name.len();
             }
-            b'[' => {
-                if name == b"managedFields" && open.len() == 2 {
-                    skipped_from = open.len();
-                }
-                open.push(Some(item_bytes(name)));
-                0
-            }
+            b'[' if open.len() == 2 && name == b"managedFields" => skip_list(&mut json),
+            b'[' => open.push(Some(item_bytes(name))),
             b'{' => {
-                let size = open.last().copied().flatten();
+                total += open.last().copied().flatten().unwrap_or(0);
                 open.push(None);
-                size.unwrap_or(0)
             }
-            b']' | b'}' => {
-                open.pop();
-                0
-            }
-            _ => 0,
-        };
-        if open.len() <= skipped_from {
-            skipped_from = usize::MAX;
-            total += size;
+            b']' | b'}' => _ = open.pop(),
+            _ => {}
         }
     }
     total
+}
+
+/// Skips the rest of a list whose opening bracket has been read.
+pub(crate) fn skip_list(json: &mut &[u8]) {
+    let mut depth = 1_usize;
+    while depth > 0
+        && let Some(&byte) = json.split_off_first()
+    {
+        match byte {
+            b'"' => _ = take_string(json),
+            b'[' => depth += 1,
+            b']' => depth -= 1,
+            _ => {}
+        }
+    }
 }
 
 const fn item_bytes(list: &[u8]) -> usize {
@@ -61,13 +63,16 @@ const fn item_bytes(list: &[u8]) -> usize {
 
 /// Returns the rest of a string whose opening quote has been read.
 fn take_string<'a>(json: &mut &'a [u8]) -> &'a [u8] {
-    let mut end = 0;
-    while let Some(byte) = json.get(end).filter(|byte| **byte != b'"') {
-        end += if *byte == b'\\' { 2 } else { 1 };
+    let mut from = 0;
+    while let Some(found) = json.get(from..).and_then(|rest| memchr2(b'"', b'\\', rest)) {
+        let (text, rest) = json.split_at(from + found);
+        if let [b'"', rest @ ..] = rest {
+            *json = rest;
+            return text;
+        }
+        from += found + 2;
     }
-    let text = json.get(..end).unwrap_or_default();
-    *json = json.get(end + 1..).unwrap_or_default();
-    text
+    std::mem::take(json)
 }
 
 /// For each namespace that has unusually large objects, by how many bytes they exceed ordinary ones

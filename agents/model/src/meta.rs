@@ -74,19 +74,18 @@ pub fn label<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
 /// Cuts `metadata.managedFields` out of an object as the API server encodes it, which is much faster
 /// than parsing them. Returns `None` if they are not found there.
 fn without_managed_fields(json: &[u8]) -> Option<Vec<u8>> {
-    // Quotes in a string are escaped, so these patterns match only the names of fields.
-    const FIELD: &[u8] = b",\"managedFields\":";
-    let start = json.windows(FIELD.len()).position(|found| found == FIELD)?;
+    // Quotes in a string are escaped, so these patterns match only the names of fields. A label
+    // with this name has a string value.
+    const FIELD: &[u8] = b",\"managedFields\":[";
+    let start = memchr::memmem::find(json, FIELD)?;
     let before = &json[..start];
-    let value = &json[start + FIELD.len()..];
-    // A label has a string value, and the metadata of a template comes after the start of the spec.
-    if !value.starts_with(b"[") || before.windows(7).any(|found| found == b"\"spec\":") {
+    let mut after = &json[start + FIELD.len()..];
+    // The metadata of a template comes after the start of the spec.
+    if memchr::memmem::find(before, b"\"spec\":").is_some() {
         return None;
     }
-    let mut values =
-        serde_json::Deserializer::from_slice(value).into_iter::<serde::de::IgnoredAny>();
-    values.next()?.ok()?;
-    Some([before, &value[values.byte_offset()..]].concat())
+    crate::decoded_size::skip_list(&mut after);
+    Some([before, after].concat())
 }
 
 /// Decodes an object for long-term caching, minimizing its memory use.
