@@ -194,6 +194,7 @@ impl Sender {
             let mut waiting = std::mem::take(&mut batch).into_iter();
             // A node may come from a server with newer caches, and must not be set back.
             if let Err(status) = self.wait_until_current().await {
+                tracing::info!(nodes = waiting.len(), %status, "node feeds rejected");
                 waiting.for_each(|stream| reject(&stream, status.clone()));
                 continue;
             }
@@ -235,7 +236,9 @@ impl Sender {
             return;
         }
         if !self.has_capacity_for(&stream.node) {
-            return reject(&stream, too_many_streams());
+            let status = too_many_streams();
+            tracing::info!(node = &*stream.node, %status, "node feed rejected");
+            return reject(&stream, status);
         }
         let NewStream {
             node,
@@ -267,7 +270,6 @@ impl Sender {
 }
 
 fn reject(stream: &NewStream, status: Status) {
-    tracing::info!(node = &*stream.node, %status, "node feed rejected");
     // The queue is empty, so this fails only if the node has disconnected.
     let _ = stream.updates.try_send(Err(status));
 }

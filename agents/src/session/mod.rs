@@ -219,7 +219,10 @@ impl NodeSession for SessionService {
                     }
                 };
                 if let Err(status) = outcome {
-                    tracing::info!(node, %status, "node session closed");
+                    // While the server starts, every node tries again every few seconds.
+                    if start_gate::is_ready(&caches) {
+                        tracing::info!(node, %status, "node session closed");
+                    }
                     // If the agent has disconnected or its queue is full, it only sees the stream
                     // close.
                     let _ = error_sender.try_send(Err(status));

@@ -20,6 +20,12 @@ use crate::informer::Caches;
 /// just as their agents give up.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
+/// Returns whether sessions can start. Another kind that cannot be listed must not prevent a node
+/// from receiving its pods.
+pub(super) fn is_ready(caches: &Caches) -> bool {
+    caches.has_listed(Kind::Pod) && caches.has_listed(Kind::Node)
+}
+
 pub(super) struct StartGate {
     permits: Semaphore,
     /// The nodes whose last registration was rejected.
@@ -59,9 +65,6 @@ impl StartGate {
 
     /// Waits until a session may start. It holds the permit until it has sent the node's pods.
     pub(super) async fn enter(&self, caches: &Caches) -> Result<SemaphorePermit<'_>, Status> {
-        // Another kind that cannot be listed must not prevent the node from receiving its pods.
-        let is_ready =
-            |caches: &Caches| caches.has_listed(Kind::Pod) && caches.has_listed(Kind::Node);
         let permit = async {
             caches.wait_until(is_ready).await;
             self.permits.acquire().await
