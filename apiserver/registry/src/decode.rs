@@ -162,8 +162,38 @@ fn normalize_resource(
     if let Some(schema) = &resource_type.custom_schema {
         unknown.extend(schema.prune(object)?);
         unknown.truncate(MAX_REPORTED_FIELDS);
+        // The check keeps an object without such numbers shared with the stored one.
+        if has_whole_float(object) {
+            convert_whole_floats(object);
+        }
     }
     Ok(unknown)
+}
+
+/// Returns the value of a number such as `1.0` or `1e3`, which Go writes as an integer.
+fn whole_float(value: &Value) -> Option<i64> {
+    let float = value.as_f64().filter(|_| value.is_f64())?;
+    (float.fract() == 0.0 && float.abs() < i64::MAX as f64).then_some(float as i64)
+}
+
+fn has_whole_float(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(has_whole_float),
+        Value::Object(fields) => fields.values().any(has_whole_float),
+        scalar => whole_float(scalar).is_some(),
+    }
+}
+
+fn convert_whole_floats(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(convert_whole_floats),
+        Value::Object(fields) => fields.values_mut().for_each(convert_whole_floats),
+        scalar => {
+            if let Some(integer) = whole_float(scalar) {
+                *scalar = integer.into();
+            }
+        }
+    }
 }
 
 /// Decodes the result of a JSON, merge or strategic merge patch of `stored`. Errors are a 422 on the field

@@ -5,13 +5,17 @@ use jiff::{SignedDuration, Timestamp};
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
-/// The Unix times, in seconds, that RFC 3339 can represent: the years 1 to 9999.
-pub const RFC3339_RANGE: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
+/// The Unix times, in seconds, that RFC 3339 can represent: the years 0 to 9999.
+pub const RFC3339_RANGE: std::ops::RangeInclusive<i64> = -62_167_219_200..=253_402_300_799;
 
 /// Parses a timestamp into nanoseconds since the Unix epoch.
 fn parse_nanos(text: &str) -> Option<i128> {
     match text.parse::<Timestamp>() {
         Ok(t) => Some(t.as_nanosecond()),
+        // Earlier versions stored a time before the year 0 in this form.
+        Err(_) if text.starts_with("-001-12-3") => {
+            Some(i128::from(*RFC3339_RANGE.start()) * NANOS_PER_SECOND)
+        }
         // jiff's `Timestamp` range ends about a day before the end of the year 9999, so that it is
         // valid in every time zone. Users do write `9999-12-31T23:59:59Z`, so fall back to a civil
         // time in UTC.
@@ -27,6 +31,7 @@ fn epoch() -> DateTime {
 }
 
 fn to_datetime(nanos: i128) -> DateTime {
+    let nanos = nanos.max(i128::from(*RFC3339_RANGE.start()) * NANOS_PER_SECOND);
     let seconds = nanos.div_euclid(NANOS_PER_SECOND);
     let subsec_nanos = nanos.rem_euclid(NANOS_PER_SECOND);
     let seconds = i64::try_from(seconds).unwrap_or(if seconds < 0 { i64::MIN } else { i64::MAX });
@@ -109,7 +114,7 @@ mod tests {
         }
         assert_eq!(format(i64::MAX), "9999-12-31T23:59:59Z");
         assert_eq!(parse("1970-01-01T00:01:00Z"), Some(60));
-        assert_eq!(format(*RFC3339_RANGE.start()), "0001-01-01T00:00:00Z");
+        assert_eq!(format(*RFC3339_RANGE.start()), "0000-01-01T00:00:00Z");
         assert_eq!(format(*RFC3339_RANGE.end()), "9999-12-31T23:59:59Z");
         assert_eq!(
             parse_instant("1970-01-01T00:00:01.25Z"),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kontiki_base::object::Gvk;
+use kontiki_base::object::{Gvk, ObjectKey};
 use kontiki_registry::protobuf;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::messages::{MessageId, MessageTable};
@@ -16,6 +16,7 @@ use crate::memory::objects::BYTE_COPIES;
 use crate::request::negotiate::{MediaType, ResponseFormat, View};
 use crate::storage::cache::change::{CachedObject, Change, EventType};
 use crate::storage::cache::encodings::{Encoding, EncodingBudget, Encodings, Purpose};
+use crate::storage::codec;
 use crate::storage::versions::{served_bytes, served_event_bytes};
 
 /// Encodes objects through the cache that all gets, lists and watches share.
@@ -82,9 +83,13 @@ impl MessageEncoder {
     fn encode(&self, json: &[u8]) -> Result<Bytes> {
         let message = protobuf::encode_text(self.message, json).map_err(|error| {
             let resource = self.resource_type.group_resource();
-            tracing::error!(resource, %error, "cannot encode a stored object as protobuf");
+            let metadata = codec::metadata_of(json).unwrap_or_default();
+            let metadata: Value = serde_json::from_slice(metadata).unwrap_or_default();
+            let text = |field: &str| metadata[field].as_str().unwrap_or_default();
+            let key = ObjectKey::new(text("namespace"), text("name"));
+            tracing::error!(resource, %key, %error, "cannot encode a stored object as protobuf");
             Status::internal(&format!(
-                "cannot encode an object of {resource} as protobuf: {error}; read it as JSON"
+                "cannot encode {resource} {key} as protobuf: {error}; read and correct it as JSON"
             ))
         })?;
         Ok(message.into())

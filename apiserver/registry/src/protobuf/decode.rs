@@ -14,6 +14,7 @@ use crate::schema::json;
 use crate::schema::messages::{
     Cardinality, Field, FieldKind, JsonShape, Message, MessageId, MessageTable,
 };
+use crate::schema::unicode::repair_text;
 use crate::time;
 
 type Result<T> = std::result::Result<T, DecodeError>;
@@ -353,7 +354,7 @@ impl Decoder {
         let mut reader = Reader(bytes_of(field, wire)?);
         while let Some((number, wire)) = reader.next_field()? {
             match (number, &wire) {
-                (1, WireValue::Bytes(b)) => key = utf8(b, field.json_name)?.into(),
+                (1, WireValue::Bytes(b)) => key = (*repair_text(b)).into(),
                 (2, _) => {
                     value = Some(match field.kind {
                         FieldKind::Msg(id) => {
@@ -579,7 +580,7 @@ fn double_to_json(number: f64) -> Option<Number> {
 
 fn decode_scalar(field: &Field, wire: &WireValue<'_>) -> Result<Value> {
     Ok(match (field.kind, wire) {
-        (FieldKind::Str, WireValue::Bytes(b)) => utf8(b, field.json_name)?.into(),
+        (FieldKind::Str, WireValue::Bytes(b)) => (*repair_text(b)).into(),
         (FieldKind::Bytes, WireValue::Bytes(b)) => STANDARD.encode(b).into(),
         (FieldKind::Bool, WireValue::Varint(n)) => (*n != 0).into(),
         (FieldKind::I32, WireValue::Varint(n)) => (*n as i32).into(),

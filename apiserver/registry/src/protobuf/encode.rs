@@ -263,9 +263,18 @@ impl Fields<'_> {
                 put_int(out, 2, n);
                 put_bytes(out, 3, b"");
             }
+            _ if self.is_schema_union() => {}
             _ => return Err(E::invalid_value(Unexpected::Other("number"), &self)),
         }
         Ok(())
+    }
+
+    /// Earlier versions stored any value in these unions. One that does not fit is left out.
+    const fn is_schema_union(&self) -> bool {
+        matches!(
+            self.message.shape,
+            JsonShape::SchemaOrBool | JsonShape::SchemaOrArray | JsonShape::SchemaOrStrings
+        )
     }
 }
 
@@ -297,6 +306,7 @@ impl<'de> Visitor<'de> for Fields<'_> {
         let field = match self.message.shape {
             JsonShape::List => &self.message.fields[0],
             JsonShape::SchemaOrArray | JsonShape::SchemaOrStrings => &self.message.fields[1],
+            JsonShape::SchemaOrBool => return IgnoredAny.visit_seq(list).map(drop),
             _ => return Err(Error::invalid_type(Unexpected::Seq, &self)),
         };
         self.encoder.values(field).visit_seq(list)
@@ -328,16 +338,18 @@ impl<'de> Visitor<'de> for Fields<'_> {
                 put_int(out, 1, seconds);
                 put_int(out, 2, i64::from(micros) * 1000);
             }
+            _ if self.is_schema_union() => {}
             _ => return Err(E::invalid_type(Unexpected::Other("string"), &self)),
         }
         Ok(())
     }
 
     fn visit_bool<E: Error>(self, allows: bool) -> Result<(), E> {
-        if self.message.shape != JsonShape::SchemaOrBool {
-            return Err(E::invalid_type(Unexpected::Bool(allows), &self));
+        match self.message.shape {
+            JsonShape::SchemaOrBool => put_int(&mut self.encoder.out, 1, allows.into()),
+            _ if self.is_schema_union() => {}
+            _ => return Err(E::invalid_type(Unexpected::Bool(allows), &self)),
         }
-        put_int(&mut self.encoder.out, 1, allows.into());
         Ok(())
     }
 

@@ -33,7 +33,8 @@ pub(crate) fn parse_with_budget(
     bytes: &[u8],
     budget: &Budget,
 ) -> Result<Parsed, serde_json::Error> {
-    let mut de = serde_json::Deserializer::from_slice(bytes);
+    let json = super::unicode::repair_json(bytes);
+    let mut de = serde_json::Deserializer::from_str(&json);
     let parsed = deserialize_with_budget(&mut de, budget)?;
     de.end()?;
     Ok(parsed)

@@ -20,6 +20,7 @@ pub mod messages;
 pub mod normalize;
 pub mod pattern;
 pub(crate) mod source;
+pub(crate) mod unicode;
 pub(crate) mod uri;
 pub mod yaml;
 

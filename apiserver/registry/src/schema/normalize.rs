@@ -34,6 +34,8 @@ pub enum NormalizeError {
         "parsing time {quoted} as \"2006-01-02T15:04:05Z07:00\": cannot parse {quoted} as \"2006\""
     )]
     Time { quoted: String },
+    #[error("boolean or JSON schema expected")]
+    NeitherBoolNorSchema,
     #[error(transparent)]
     Quantity(#[from] QuantityError),
 }
@@ -211,7 +213,8 @@ impl Normalizer {
                 Some(field) => {
                     let path = path.child(PathStep::Field(key), struct_name);
                     self.visit_value(field, value, &stored[key], &path)?;
-                    if is_zero(value) && schema.omit_empty.contains(key.as_str()) {
+                    let is_dropped = value.is_null() && matches!(field, SchemaType::Struct(_));
+                    if is_dropped || (is_zero(value) && schema.omit_empty.contains(key.as_str())) {
                         keys_to_remove.push(key.clone());
                     }
                 }
@@ -224,20 +227,29 @@ impl Normalizer {
     }
 
     /// Normalizes the schema in a union such as `JSONSchemaPropsOrBool`. Go decodes it with custom
-    /// code, which drops unknown fields without reporting them.
+    /// code, which drops unknown fields without reporting them. It also drops a scalar in place of
+    /// a schema or a list, which becomes null here.
     fn visit_union(
         &mut self,
         type_name: &str,
         value: &mut Value,
         path: &DecodePath<'_>,
     ) -> Result<(), NormalizeError> {
-        let schema = type_name
-            .rsplit_once("Or")
-            .and_then(|(name, _)| struct_schema(name));
-        if let Some(schema) = schema.filter(|_| value.is_object()) {
-            let reported = self.unknown_paths.len();
-            self.visit_struct(schema, value, &NULL, path)?;
-            self.unknown_paths.truncate(reported);
+        let union = type_name.rsplit_once("Or");
+        let Some((schema, other)) = union.and_then(|(name, or)| Some((struct_schema(name)?, or)))
+        else {
+            return Ok(());
+        };
+        match (other, &*value) {
+            (_, Value::Object(_)) => {
+                let reported = self.unknown_paths.len();
+                self.visit_struct(schema, value, &NULL, path)?;
+                self.unknown_paths.truncate(reported);
+            }
+            ("Bool", Value::Bool(_)) => {}
+            ("Bool", _) => return Err(NormalizeError::NeitherBoolNorSchema),
+            (_, Value::Array(_)) => {}
+            _ => *value = Value::Null,
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ mod fuzz;
 mod go_compatibility;
 mod golden;
 mod hpa_annotations;
+mod lenient_input;
 mod quota_usage;
 mod replay;
 mod resource_types;
