@@ -72,7 +72,7 @@ impl AcceptClause<'_> {
     }
 }
 
-/// Parses an `Accept` header into clauses, sorted by descending quality.
+/// Parses an `Accept` header into clauses, sorted by descending quality, and then wildcards last.
 fn parse_accept(accept: &str) -> Vec<AcceptClause<'_>> {
     let mut parsed: Vec<AcceptClause<'_>> = accept
         .split(',')
@@ -95,7 +95,11 @@ fn parse_accept(accept: &str) -> Vec<AcceptClause<'_>> {
             })
         })
         .collect();
-    parsed.sort_by(|a, b| b.quality.total_cmp(&a.quality));
+    let wildcards = |clause: &AcceptClause<'_>| clause.media.matches('*').count();
+    parsed.sort_by(|a, b| {
+        let by_quality = b.quality.total_cmp(&a.quality);
+        by_quality.then_with(|| wildcards(a).cmp(&wildcards(b)))
+    });
     parsed
 }
 
@@ -252,6 +256,10 @@ mod tests {
         assert_eq!(
             negotiated("application/json;as=Nope;v=v1;g=meta.k8s.io"),
             Err(406)
+        );
+        assert_eq!(
+            negotiated("*/*,application/yaml"),
+            Ok((MediaType::Yaml, View::Full))
         );
         let client_go = "application/vnd.kubernetes.protobuf,application/json";
         assert_eq!(negotiated(client_go), Ok((MediaType::Protobuf, View::Full)));
