@@ -219,8 +219,8 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
         .checked_div(vitals.memory_budget)
         .filter(|used| *used >= MEMORY_WARNING_PERCENT)
     {
-        let remedy = "delete objects, or raise --memory or the cgroup limit, before the server \
-            starts to reject creates";
+        let remedy = "delete objects, or raise --memory or the cgroup limit; from 95%, the server \
+            rejects creates";
         member_issues.push(problem(
             MEMORY,
             format!("{name} uses {percent}% of its memory budget"),
