@@ -2,6 +2,7 @@
 //! and compares two binaries.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -50,7 +51,14 @@ pub(crate) async fn run(args: &InstructionsArgs) -> Result<()> {
     let mut binaries = vec![std::env::current_exe()?];
     if let Some(path) = &args.vs {
         let found = path.canonicalize();
-        binaries.push(found.with_context(|| format!("--vs: cannot find {}", path.display()))?);
+        let found = found.with_context(|| format!("--vs: cannot find {}", path.display()))?;
+        let version = Command::new(&found).arg("--version").output();
+        ensure!(
+            version.is_ok_and(|output| output.stdout.starts_with(b"kontiki")),
+            "--vs: {} is not a kontiki binary that runs on this machine",
+            path.display()
+        );
+        binaries.push(found);
     }
     let mut counts = Vec::new();
     for binary in &binaries {
