@@ -13,9 +13,10 @@ use kontiki_server::telemetry;
 use kontiki_server::telemetry::Collector;
 use nix::sys::stat::{Mode, umask};
 
-/// The system allocator fragments under many small allocations that move between threads.
+/// Unlike glibc's allocator and mimalloc, jemalloc returns the memory of deleted objects to the
+/// kernel, also while the process is idle. RocksDB uses it too. `.cargo/config.toml` tunes it.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The exit code that shells report for a process killed by SIGPIPE.
 const BROKEN_PIPE_EXIT_CODE: i32 = 141;

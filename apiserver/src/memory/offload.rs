@@ -5,7 +5,7 @@
 //!
 //! Such work moves to a pool with one thread per CPU, of which one user occupies at most half.
 //! `block_in_place` is not used because it starts dozens of threads under load, and the allocator
-//! keeps megabytes of free pages for each.
+//! caches free memory for each.
 
 use std::cell::Cell;
 use std::sync::OnceLock;

@@ -55,7 +55,6 @@ pub(crate) async fn run(args: &StoreArgs) -> Result<()> {
     tokio::select! {
         () = terminated => {}
         () = reload_on_hangup(&store) => {}
-        never = kontiki_server::memory::keep_returning_free_pages() => match never {},
         reason = wait_for_failure(&store) => bail!("the store stopped: {reason}"),
     }
     store.shutdown().await;

@@ -189,7 +189,6 @@ async fn serve(
     tokio::select! {
         never = mark_registered(&registered, &data_dir), if args.tls.installed => match never {},
         result = NodeAgent::run(config, termination) => result.context("cannot start the agent"),
-        never = crate::memory::keep_returning_free_pages() => match never {},
         Err(error) = confirm_network(&api, &data_dir, &cluster) => Err(error),
     }
 }

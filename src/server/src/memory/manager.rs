@@ -136,7 +136,6 @@ impl MemoryManager {
         let mut previous_pressure = Pressure::None;
         let mut last_warning = None::<Instant>;
         loop {
-            system::return_free_pages();
             let used = system::used_bytes();
             let api_usage = api.memory_usage();
             let object_bytes = api_usage.object_bytes + caches.memory_bytes();

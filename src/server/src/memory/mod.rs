@@ -13,5 +13,4 @@ mod threads;
 pub(crate) use manager::MemoryManager;
 pub use manager::{MEMORY_CONSUMERS, standalone_client_memory};
 pub use system::disable_huge_pages;
-pub use system::keep_returning_free_pages;
 pub use threads::runtime_builder;

@@ -1,31 +1,13 @@
-//! Reads the memory usage and limit of this process from the kernel, and tunes the allocator's use
-//! of pages.
+//! Reads the memory usage and limit of this process from the kernel, and turns huge pages off.
 
 use std::path::Path;
 
 /// Disables transparent huge pages for this process and its children.
 ///
-/// The allocator requests huge pages, which double the memory usage of a new server and are never
-/// returned in part.
+/// They double the memory usage of a new server, and are never returned in part.
 pub fn disable_huge_pages() {
     // A failure only costs memory.
     let _ = nix::sys::prctl::set_thp_disable(true);
-}
-
-/// Makes the allocator return its free pages to the kernel.
-///
-/// The allocator does that only when it frees another page, which never happens in an idle process.
-/// This allocation causes such a free, and its memory is never touched.
-pub(super) fn return_free_pages() {
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(8 << 20)));
-}
-
-/// Calls [`return_free_pages`] forever.
-pub async fn keep_returning_free_pages() -> std::convert::Infallible {
-    loop {
-        return_free_pages();
-        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
-    }
 }
 
 /// Returns the anonymous resident memory. File-backed pages, such as the binary's, are excluded

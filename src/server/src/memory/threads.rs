@@ -1,4 +1,4 @@
-//! Keeps the number of threads low, because the allocator holds megabytes of free pages for each.
+//! Keeps the number of threads low, because the allocator caches free memory for each.
 
 use std::time::Duration;
 
