@@ -41,7 +41,8 @@ fn unaccounted_megabytes(cluster: &Cluster) -> u64 {
     let metrics = cluster.kubectl(&["get", "--raw", "/metrics"]).stdout;
     let prefix = r#"kontiki_memory_bytes{holder="other"} "#;
     let bytes = metrics.lines().find_map(|line| line.strip_prefix(prefix));
-    bytes.unwrap().parse::<u64>().unwrap() >> 20
+    let bytes = bytes.and_then(|bytes| bytes.parse::<u64>().ok());
+    bytes.expect("the server should report its memory") >> 20
 }
 
 #[test]
