@@ -158,7 +158,8 @@ impl<H: Handler> HandlerChain<H> {
         );
         let accepts_gzip = compress::accepts_gzip(request.headers());
         let uses_grpc_gzip = front_end == "grpc" && grpc_gzip::is_used(request.headers());
-        let response = self.with_filters(&peer, &meter, &audit_context, info, request);
+        // Boxed, because each wrapper would copy the handler's large state.
+        let response = Box::pin(self.with_filters(&peer, &meter, &audit_context, info, request));
         let (response, waited) = audit_context
             .with_context(latency_tracker::measure(response))
             .instrument(span.clone())

@@ -218,8 +218,10 @@ impl ResourceType {
     /// slash.
     pub fn storage_prefix(&self, ns: Option<&str>) -> String {
         match ns {
-            Some(ns) if self.namespaced && !ns.is_empty() => format!("{}/{ns}/", self.key_prefix),
-            _ => format!("{}/", self.key_prefix),
+            Some(ns) if self.namespaced && !ns.is_empty() => {
+                [&self.key_prefix, "/", ns, "/"].concat()
+            }
+            _ => [&self.key_prefix, "/"].concat(),
         }
     }
 

@@ -100,6 +100,10 @@ impl Policy {
     /// falls back to `restricted`.
     pub(super) fn with_labels(self, labels: &Value) -> (Self, Errors) {
         let mut errors = Errors::default();
+        let mut names = labels.as_object().into_iter().flat_map(|map| map.keys());
+        if !names.any(|name| name.starts_with(LABEL_PREFIX)) {
+            return (self, errors);
+        }
         let mut policy = self;
         for (name, mode) in MODES {
             let level = if mode == Mode::Enforce {
