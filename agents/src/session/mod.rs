@@ -222,6 +222,8 @@ impl NodeSession for SessionService {
                     // While the server starts, every node tries again every few seconds.
                     if start_gate::is_ready(&caches) {
                         tracing::info!(node, %status, "node session closed");
+                    } else {
+                        tracing::debug!(node, %status, "node session refused");
                     }
                     // If the agent has disconnected or its queue is full, it only sees the stream
                     // close.

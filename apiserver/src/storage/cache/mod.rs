@@ -300,9 +300,6 @@ impl WatchCache {
         resource_type: &Arc<ResourceType>,
         timeout: Duration,
     ) -> Option<Arc<ResourceCache>> {
-        if let Some(cache) = self.get_ready(resource_type) {
-            return Some(cache);
-        }
         let cache = self.register(resource_type);
         (self.wait_for_phase(&cache, timeout).await == Phase::Ready).then_some(cache)
     }
@@ -313,9 +310,6 @@ impl WatchCache {
         resource_type: &Arc<ResourceType>,
         timeout: Duration,
     ) -> Option<Arc<ResourceCache>> {
-        if let Some(cache) = self.get_ready(resource_type) {
-            return Some(cache);
-        }
         let cache = self.register(resource_type);
         loop {
             let progress = cache.load_progress();
@@ -329,15 +323,21 @@ impl WatchCache {
 
     /// Returns the phase of a cache once it has finished loading, or after `timeout`.
     async fn wait_for_phase(&self, cache: &ResourceCache, timeout: Duration) -> Phase {
-        let mut updates = cache.subscribe();
-        tokio::select! {
-            _ = updates.wait_for(|(_, phase)| *phase != Phase::Loading) => {}
-            () = self.env.sleep(timeout) => {}
+        if cache.phase() == Phase::Loading {
+            let mut updates = cache.subscribe();
+            tokio::select! {
+                _ = updates.wait_for(|(_, phase)| *phase != Phase::Loading) => {}
+                () = self.env.sleep(timeout) => {}
+            }
         }
         cache.phase()
     }
 
+    /// Returns the cache of a resource type, and starts to load it if there is none.
     fn register(self: &Arc<Self>, resource_type: &Arc<ResourceType>) -> Arc<ResourceCache> {
+        if let Some(cache) = self.get_ready(resource_type) {
+            return cache;
+        }
         let prefix = Bytes::from(resource_type.storage_prefix(None));
         let mut caches = self.caches.write();
         if let Some(cache) = caches
