@@ -14,6 +14,9 @@ use crate::{Text, Value};
 /// A larger map is a B-tree, because a lookup in the vector and an insertion take linear time.
 const MAX_VECTOR_ENTRIES: usize = 32;
 
+/// Most maps of an object fit, and growing the vector one step at a time is costly.
+const INITIAL_CAPACITY: usize = 4;
+
 /// A map that its clones share. Mutable access copies it first if it is shared, but not the maps and
 /// lists in it.
 #[derive(Clone)]
@@ -121,9 +124,12 @@ impl Map {
 
     /// Makes sure that the map may get one more entry.
     fn make_space(&mut self) {
-        if let Vector(entries) = self.entries_mut()
-            && entries.len() >= MAX_VECTOR_ENTRIES
-        {
+        let Vector(entries) = self.entries_mut() else {
+            return;
+        };
+        if entries.capacity() == 0 {
+            *entries = EcoVec::with_capacity(INITIAL_CAPACITY);
+        } else if entries.len() >= MAX_VECTOR_ENTRIES {
             let tree = std::mem::take(entries).into_iter().collect();
             self.0 = Storage::Boxed(Arc::new(Boxed::Tree(tree)));
         }
@@ -171,6 +177,10 @@ impl Map {
         match self.entries_mut() {
             Vector(entries) => match search(entries, &key) {
                 Ok(index) => Some(std::mem::replace(&mut entries.make_mut()[index].1, value)),
+                Err(index) if index == entries.len() => {
+                    entries.push((key, value));
+                    None
+                }
                 Err(index) => {
                     entries.insert(index, (key, value));
                     None
