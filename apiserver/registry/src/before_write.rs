@@ -9,7 +9,7 @@ use kontiki_tree::{Value, json};
 use crate::accessor::Object;
 use crate::authz::User;
 use crate::field::{Errors, Path};
-use crate::json::{Size, at, copy_at, ensure_map, remove_at, semantic_eq, set_at, str_at};
+use crate::json::{at, copy_at, ensure_map, min_json_len, remove_at, semantic_eq, set_at, str_at};
 use crate::resource_type::{ResourceType, Subresource};
 use crate::status::Status;
 use crate::strategy::{GenerationPolicy, StatusMetadataPolicy};
@@ -165,9 +165,9 @@ fn dedup_owner_references(obj: &mut Value) {
 /// Rejects an object that defaults or a patch have made larger than a request body may be, before
 /// validation spends time on it.
 fn check_size(obj: &Value, old: Option<&Value>) -> Result<(), Status> {
-    let bytes = Size::of(obj).bytes;
+    let bytes = min_json_len(obj);
     let too_large =
-        bytes > limits::MAX_BODY_BYTES && old.is_none_or(|old| bytes > Size::of(old).bytes);
+        bytes > limits::MAX_BODY_BYTES && old.is_none_or(|old| bytes > min_json_len(old));
     if too_large {
         Err(Status::too_large(limits::MAX_BODY_BYTES))
     } else {
@@ -223,7 +223,10 @@ pub fn prepare_update(
     dedup_owner_references(obj);
     let is_status = restrict_to_endpoint(resource_type, obj, old, sub);
     disabled_fields::drop_fields(resource_type, obj, Some(old));
-    (resource_type.strategy.defaults)(obj);
+    match resource_type.strategy.status_defaults {
+        Some(status_defaults) if is_status => status_defaults(obj),
+        _ => (resource_type.strategy.defaults)(obj),
+    }
     if !is_status {
         set_time_defaults(resource_type, obj, old, now);
     } else if resource_type.group.is_empty() && resource_type.kind == "PersistentVolume" {
@@ -324,14 +327,7 @@ fn restrict_to_endpoint(
     };
     let metadata = take_subresource_metadata(resource_type, sub, obj, old);
     let value = remove_at(obj, owned).unwrap_or_default();
-    let mut sent = std::mem::take(obj);
-    for (name, stored) in old.as_object().into_iter().flatten() {
-        if name != "metadata" && owned != [name.as_str()] {
-            // Comparing is much cheaper than cloning, and clients rarely change the other fields.
-            let unchanged = remove_at(&mut sent, &[name]).filter(|field| field == stored);
-            obj[name] = unchanged.unwrap_or_else(|| stored.clone());
-        }
-    }
+    obj.clone_from(old);
     field!(Object.metadata).set(obj, metadata);
     set_at(obj, owned, value);
     sub.name == "status" || sub.name == "approval" || sub.name == "finalize"

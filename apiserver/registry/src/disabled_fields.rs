@@ -252,8 +252,10 @@ fn fields_to_drop(
     object: &Value,
     old: Option<&Value>,
 ) -> Vec<(&'static DisabledField, Vec<&'static str>)> {
-    let checks_pod_spec =
-        at(object, pod_spec_path(resource_type)).is_object() && !is_from_stored_template(object);
+    let pod_spec = at(object, pod_spec_path(resource_type));
+    let checks_pod_spec = pod_spec.is_object()
+        && !old.is_some_and(|old| at(old, pod_spec_path(resource_type)).is_same(pod_spec))
+        && !is_from_stored_template(object);
     let mut found: Vec<(_, Vec<&str>)> = Vec::new();
     let mut trail = Vec::new();
     for field in FIELDS {

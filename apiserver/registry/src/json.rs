@@ -68,50 +68,30 @@ pub fn after_string(mut rest: &[u8]) -> &[u8] {
     &[]
 }
 
-/// Size measurements of a JSON value.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Size {
-    /// The number of values, counting the root and everything nested in it.
-    pub values: usize,
-    /// How many of those values are objects.
-    pub objects: usize,
-    /// A lower bound on the length of the JSON encoding.
-    pub bytes: usize,
+/// Counts the matching values in a tree, including its root.
+pub fn count_values(root: &Value, matches: impl Fn(&Value) -> bool + Copy) -> usize {
+    let count = |child| count_values(child, matches);
+    let nested = match root {
+        Value::Array(list) => list.iter().map(count).sum(),
+        Value::Object(map) => map.values().map(count).sum(),
+        _ => 0,
+    };
+    usize::from(matches(root)) + nested
 }
 
-impl Size {
-    /// Measures a value without allocating.
-    pub fn of(value: &Value) -> Self {
-        let mut size = Self::default();
-        size.add(value);
-        size
-    }
-
-    fn add(&mut self, node: &Value) {
-        self.values += 1;
-        self.bytes += 1;
-        match node {
-            Value::String(text) => self.bytes += text.len() + 1,
-            Value::Array(list) => {
-                self.bytes += list.len();
-                list.iter().for_each(|item| self.add(item));
-            }
-            Value::Object(map) if let Some(json) = map.as_unparsed() => {
-                // A field set has only objects. A brace in one of its keys counts as another one.
-                let objects = memchr::memchr_iter(b'{', json.as_bytes()).count();
-                self.values += objects - 1;
-                self.objects += objects;
-                self.bytes += json.len() - 1;
-            }
-            Value::Object(map) => {
-                self.objects += 1;
-                for (key, value) in map {
-                    self.bytes += key.len() + r#""":,"#.len();
-                    self.add(value);
-                }
-            }
-            _ => {}
+/// Returns a lower bound on the length of the JSON encoding, without allocating.
+pub fn min_json_len(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len() + 2,
+        Value::Array(list) => 1 + list.len() + list.iter().map(min_json_len).sum::<usize>(),
+        Value::Object(map) if let Some(json) = map.as_unparsed() => json.len(),
+        Value::Object(map) => {
+            let members = map
+                .iter()
+                .map(|(key, value)| key.len() + r#""":,"#.len() + min_json_len(value));
+            1 + members.sum::<usize>()
         }
+        _ => 1,
     }
 }
 

@@ -29,19 +29,41 @@ pub enum Fields {
     /// All of a value, but an object is left [unparsed](Map::unparsed). Only for JSON that a server
     /// has printed.
     Unparsed,
+    /// All of a value, but the items of a list are `Unparsed`.
+    UnparsedItems,
     /// These parts of the named fields, and all of the others.
     Except(&'static [(&'static str, Fields)]),
 }
 
+/// The field sets, which are up to half of an object, are rarely read.
+const STORED_METADATA: (&str, Fields) = (
+    "metadata",
+    Fields::Except(&[(
+        "managedFields",
+        Fields::Except(&[("fieldsV1", Fields::Unparsed)]),
+    )]),
+);
+
 impl Fields {
-    /// A whole stored object. Its field sets, which are up to half of it, are rarely read.
-    pub const STORED_OBJECT: Self = Self::Except(&[(
-        "metadata",
-        Self::Except(&[(
-            "managedFields",
-            Self::Except(&[("fieldsV1", Self::Unparsed)]),
-        )]),
-    )]);
+    /// A whole stored object.
+    pub const STORED_OBJECT: Self = Self::Except(&[STORED_METADATA]);
+
+    /// A whole stored pod. Most writes are bindings and status reports, which read only the small
+    /// fields of the spec.
+    pub const STORED_POD: Self = Self::Except(&[
+        STORED_METADATA,
+        (
+            "spec",
+            Self::Except(&[
+                ("affinity", Self::Unparsed),
+                ("containers", Self::UnparsedItems),
+                ("initContainers", Self::UnparsedItems),
+                ("tolerations", Self::UnparsedItems),
+                ("topologySpreadConstraints", Self::UnparsedItems),
+                ("volumes", Self::UnparsedItems),
+            ]),
+        ),
+    ]);
 
     /// Returns the selected part of `json`. A scalar in place of an object is kept.
     ///
@@ -60,6 +82,7 @@ impl Fields {
             Self::All | Self::Nothing | Self::CheckOnly | Self::Scalar | Self::Unparsed => {
                 return self;
             }
+            Self::UnparsedItems => return Self::All,
             Self::ScalarsAnd(listed) => (listed, Self::Scalar),
             Self::Only(listed) => (listed, Self::Nothing),
             Self::Except(listed) => (listed, Self::All),
@@ -110,10 +133,12 @@ impl<'de> Visitor<'de> for Fields {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        if let Self::Scalar = self {
-            return Check.visit_seq(items).map(|()| Value::Null);
-        }
-        std::iter::from_fn(|| items.next_element_seed(self).transpose()).collect()
+        let of_item = match self {
+            Self::Scalar => return Check.visit_seq(items).map(|()| Value::Null),
+            Self::UnparsedItems => Self::Unparsed,
+            other => other,
+        };
+        std::iter::from_fn(|| items.next_element_seed(of_item).transpose()).collect()
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {

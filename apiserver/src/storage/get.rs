@@ -5,6 +5,7 @@ use std::sync::Arc;
 use kontiki_base::kv::{Consistency, KeyValue, Kv, RangeReq};
 use kontiki_base::{Code, KeyRange, Revision};
 use kontiki_proto::memory::SMALL_BYTES;
+use kontiki_registry::partial_json::Fields;
 use kontiki_registry::status::Status;
 use kontiki_tree::Value;
 
@@ -118,8 +119,14 @@ impl Storage {
             return self.read_fresh(target).await;
         };
         objects::reserve_stored(&object.key, || object.decoded_bytes()).await?;
+        let is_pod = target.resource_type.group.is_empty() && target.resource_type.kind == "Pod";
+        let fields = if is_pod {
+            Fields::STORED_POD
+        } else {
+            Fields::STORED_OBJECT
+        };
         Ok(LiveObject {
-            value: Some(object.value()),
+            value: Some(object.fields(fields)),
             revision: object.revision,
             is_fresh: false,
         })

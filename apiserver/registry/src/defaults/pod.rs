@@ -45,7 +45,7 @@ pub fn default_pod(obj: &mut Value) {
 
 /// Keeps `podIP` equal to the first entry of `podIPs`: setting either field sets both. If they
 /// differ, `podIP` wins.
-fn sync_pod_ips(obj: &mut Value) {
+pub fn sync_pod_ips(obj: &mut Value) {
     let ip = str_at(obj, &["status", "podIP"]).to_string();
     let first = str_at(&obj["status"]["podIPs"][0], &["ip"]).to_string();
     if !ip.is_empty() && ip != first {

@@ -8,7 +8,7 @@ use serde::Deserialize as _;
 
 use super::step_budget::StepBudget;
 use super::{PatchError, json_operation};
-use crate::json::{Size, nesting_depth};
+use crate::json::{count_values, nesting_depth};
 use crate::schema::budget::Budget;
 
 /// Inserting into a list or removing from it shifts the later items. Shifting this many items costs
@@ -56,7 +56,7 @@ pub fn json(doc: &Value, patch: &Value) -> Result<Value, PatchError> {
                     limits::MAX_JSON_PATCH_COPY_BYTES
                 )));
             }
-            let objects = source.map_or(0, |v| Size::of(v).objects);
+            let objects = source.map_or(0, |v| count_values(v, Value::is_object));
             copied_objects
                 .charge_objects(objects)
                 .map_err(|e| PatchError::TooLarge(format!("Unable to complete the copy: {e}")))?;
@@ -99,7 +99,7 @@ fn operation_cost(doc: &Value, op: &PatchOperation) -> usize {
     let moved = removed
         .filter(|_| inserted.is_some())
         .and_then(|from| doc.pointer(from.as_str()));
-    moved.map_or(0, |value| Size::of(value).values)
+    moved.map_or(0, |value| count_values(value, |_| true))
         + removed
             .into_iter()
             .chain(inserted)

@@ -73,6 +73,8 @@ pub struct Strategy {
     pub allow_status_on_create: bool,
     /// Applies defaults. Runs after every decode, and must be idempotent.
     pub defaults: fn(&mut Value),
+    /// Runs instead of `defaults` for the `status` subresource, and leaves the stored spec alone.
+    pub status_defaults: Option<fn(&mut Value)>,
     /// Runs on create only, after defaulting and before validation.
     pub prepare_create: fn(&mut Value),
     /// Runs before an update of the main resource is validated, to copy fields from the old object.

@@ -66,6 +66,7 @@ pub const DEFAULT_STRATEGY: Strategy = Strategy {
     status_metadata: StatusMetadataPolicy::PreserveAll,
     allow_status_on_create: false,
     defaults: noop,
+    status_defaults: None,
     prepare_create: noop,
     prepare_update: noop_update,
     prepare_status: noop_update,

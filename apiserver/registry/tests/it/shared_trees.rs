@@ -1,8 +1,9 @@
 //! A write to a stored object leaves alone what it does not change.
 
+use kontiki_base::limits;
 use kontiki_registry::before_write::prepare_update;
 use kontiki_registry::decode::{FieldValidation, decode_patched};
-use kontiki_registry::json::{Size, nesting_depth};
+use kontiki_registry::json::{min_json_len, nesting_depth};
 use kontiki_registry::partial_json::Fields;
 use kontiki_registry::patch::{self, FieldWriter, managed};
 use kontiki_registry::resource_table::Registry;
@@ -53,23 +54,25 @@ fn patched(old: &Value, change: &Value, subresource: &str) -> Value {
 }
 
 #[test]
-fn status_update_shares_the_spec_and_parses_no_field_set_of_another_manager() {
-    let old = Fields::STORED_OBJECT.parse(&stored_pod()).unwrap();
+fn status_update_shares_the_spec_and_parses_no_container_or_foreign_field_set() {
+    let old = Fields::STORED_POD.parse(&stored_pod()).unwrap();
     let new = patched(&old, &json!({"status": {"message": "m"}}), "status");
     assert!(!is_no_op(&new, &old));
-    assert!(Size::of(&new).bytes <= new.to_json().len());
+    assert!(min_json_len(&new) <= new.to_json().len());
     assert_eq!(
         nesting_depth(&new),
         nesting_depth(&new.to_string().parse().unwrap())
     );
-    assert!(new["spec"]["nodeSelector"].is_same(&old["spec"]["nodeSelector"]));
+    assert!(new["spec"].is_same(&old["spec"]));
+    let container = &new["spec"]["containers"][0];
+    assert!(!container.as_object().unwrap().is_parsed());
     let creator = &new["metadata"]["managedFields"][0];
     assert_eq!(creator["manager"], "creator");
     assert!(!creator["fieldsV1"].as_object().unwrap().is_parsed());
 }
 
 #[test]
-fn unparsed_field_sets_give_the_same_result_as_parsed_ones() {
+fn unparsed_parts_give_the_same_result_as_parsed_ones() {
     let stored = stored_pod();
     for (change, subresource) in [
         (json!({"status": {"message": "m"}}), "status"),
@@ -77,9 +80,27 @@ fn unparsed_field_sets_give_the_same_result_as_parsed_ones() {
         (json!({"metadata": {"labels": null}}), ""),
         (json!({"metadata": {"annotations": {"a": "\""}}}), ""),
         (json!({"spec": {"activeDeadlineSeconds": 5}}), ""),
+        (
+            json!({"spec": {"containers": [{"name": "c", "image": "j"}]}}),
+            "",
+        ),
+        (
+            json!({"spec": {"containers": []}, "status": {"podIP": "10.0.0.1"}}),
+            "status",
+        ),
     ] {
-        let [lazy, eager] = [Fields::STORED_OBJECT, Fields::All]
+        let [lazy, eager] = [Fields::STORED_POD, Fields::All]
             .map(|fields| patched(&fields.parse(&stored).unwrap(), &change, subresource));
         assert_eq!(lazy.to_string(), eager.to_string(), "{change}");
     }
+}
+
+#[test]
+fn braces_in_an_unparsed_string_do_not_count_as_objects() {
+    let container = json!({"name": "c", "args": ["{".repeat(limits::MAX_BODY_OBJECTS + 1)]});
+    let stored = json!({"spec": {"containers": [container]}}).to_json();
+    let old = Fields::STORED_POD.parse(&stored).unwrap();
+    let copy = json!([{"op": "copy", "from": "/spec/containers/0", "path": "/spec/containers/-"}]);
+    let new = patch::json(&old, &copy).unwrap();
+    assert_eq!(new["spec"]["containers"][1], container);
 }

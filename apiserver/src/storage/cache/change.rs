@@ -158,10 +158,13 @@ impl CachedObject {
 
     /// Parses the object. A request must have reserved memory for that.
     pub(crate) fn value(&self) -> Value {
+        self.fields(Fields::STORED_OBJECT)
+    }
+
+    /// Like [`Self::value`], but chooses what is parsed.
+    pub(crate) fn fields(&self, fields: Fields) -> Value {
         // Cannot fail: the constructor has already parsed these bytes.
-        Fields::STORED_OBJECT
-            .parse(&self.json())
-            .unwrap_or_default()
+        fields.parse(&self.json()).unwrap_or_default()
     }
 
     /// Returns the object without status, annotations and managed fields. The result is cached, so

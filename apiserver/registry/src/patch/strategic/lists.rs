@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kontiki_tree::Value;
 
 use super::{Object, PATCH_DIRECTIVE, Result, list_info, merge_map};
-use crate::json::Size;
+use crate::json::min_json_len;
 use crate::patch::merge_schema::TypeRef;
 use crate::patch::step_budget::StepBudget;
 use crate::patch::{PatchError, go_format};
@@ -162,7 +162,7 @@ fn merge_keyed(
                 // A patch may repeat an element any number of times, and each merge can sort all
                 // lists of that element again.
                 if !visited.insert(i) {
-                    steps.charge(Size::of(&original[i]).bytes)?;
+                    steps.charge(min_json_len(&original[i]))?;
                 }
                 let old = original[i]
                     .as_object_mut()

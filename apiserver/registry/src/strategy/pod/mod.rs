@@ -28,6 +28,7 @@ pub const STRATEGY: Strategy = Strategy {
     generation: GenerationPolicy::Spec,
     status_metadata: StatusMetadataPolicy::PreserveOwners,
     defaults: defaults::pod::default_pod,
+    status_defaults: Some(defaults::pod::sync_pod_ips),
     prepare_create,
     prepare_update,
     prepare_status,
