@@ -79,14 +79,17 @@ pub(crate) fn encode_value(format: ResponseFormat, value: &Value) -> Result<Byte
         MediaType::Yaml => kontiki_base::yaml::to_string(value)
             .map_err(|e| Status::internal(&e.to_string()))?
             .into(),
-        MediaType::Protobuf => {
-            let text = |key: &str| value[key].as_str().unwrap_or_default();
-            let gvk = kontiki_base::object::Gvk::from_api_version(text("apiVersion"), text("kind"));
-            kontiki_registry::protobuf::encode(&gvk, value)
-                .map_err(|_| Status::not_acceptable(MEDIA_TYPES))?
-                .into()
-        }
+        MediaType::Protobuf => to_protobuf(value, &value.to_json())?,
     })
+}
+
+/// Encodes a value as protobuf. `json` is its printed form.
+pub(crate) fn to_protobuf(value: &Value, json: &[u8]) -> Result<Bytes> {
+    let text = |key: &str| value[key].as_str().unwrap_or_default();
+    let gvk = kontiki_base::object::Gvk::from_api_version(text("apiVersion"), text("kind"));
+    kontiki_registry::protobuf::encode_json(&gvk, json)
+        .map(Bytes::from)
+        .map_err(|_| Status::not_acceptable(MEDIA_TYPES))
 }
 
 /// Returns the plain-text 404 response for an unknown path.

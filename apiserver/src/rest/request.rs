@@ -17,11 +17,11 @@ use parking_lot::Mutex;
 use super::api::RestApi;
 use super::render::{self, RenderOptions};
 use crate::error::Result;
-use crate::request::negotiate::{self, MediaType, Protobuf, ResponseFormat};
+use crate::request::negotiate::{self, MediaType, Protobuf, ResponseFormat, View};
 use crate::request::options::{WarningRecorder, WriteOptions};
 use crate::request::path::ResourcePath;
 use crate::request::query::Query;
-use crate::response::basic::{respond, value_response, with_newline};
+use crate::response::basic::{respond, to_protobuf, value_response, with_newline};
 use crate::storage::Target;
 use crate::util::env::EnvExt as _;
 use crate::verbs::commit::WriteResult;
@@ -191,12 +191,14 @@ impl RestRequest {
         resource_type: &ResourceType,
         result: &WriteResult,
     ) -> Result<Response<Body>> {
-        if self.response_format()? != ResponseFormat::default() {
-            return self.respond_with_object(code, resource_type, &result.object);
-        }
+        let format = self.response_format()?;
+        let body = match (format.view, format.media) {
+            (View::Full, MediaType::Json) if !format.pretty => with_newline(&result.to_bytes()),
+            (View::Full, MediaType::Protobuf) => to_protobuf(&result.object, &result.to_bytes())?,
+            _ => return self.respond_with_object(code, resource_type, &result.object),
+        };
         self.collect_warnings(resource_type, &result.object);
-        let json = with_newline(&result.to_bytes());
-        Ok(respond(code, MediaType::Json.content_type(), json))
+        Ok(respond(code, format.media.content_type(), body))
     }
 
     fn collect_warnings(&mut self, resource_type: &ResourceType, object: &Value) {

@@ -144,16 +144,24 @@ pub fn decode_typed(id: MessageId, bytes: &[u8], presence: Presence) -> Result<V
 
 /// Encodes an object with its envelope. Unknown fields are dropped, as in Go.
 pub fn encode(gvk: &Gvk, obj: &Value) -> Result<Vec<u8>, EncodeError> {
-    let message = encode_message(gvk, obj)?;
+    encode_json(gvk, &obj.to_json())
+}
+
+/// Like [`encode()`], for an object that has already been printed.
+pub fn encode_json(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, EncodeError> {
+    let message = encode_text(message_of(gvk)?, json)?;
     Ok(encode_envelope(gvk, &message))
 }
 
 /// Encodes an object without an envelope.
 pub fn encode_message(gvk: &Gvk, obj: &Value) -> Result<Vec<u8>, EncodeError> {
-    let id = MessageTable::get()
+    encode_text(message_of(gvk)?, &obj.to_json())
+}
+
+fn message_of(gvk: &Gvk) -> Result<MessageId, EncodeError> {
+    MessageTable::get()
         .find_kind(gvk)
-        .ok_or_else(|| EncodeError::UnknownKind(gvk.clone()))?;
-    encode_text(id, &obj.to_json())
+        .ok_or_else(|| EncodeError::UnknownKind(gvk.clone()))
 }
 
 #[cfg(test)]
