@@ -1,12 +1,10 @@
 //! Tells routine changes from those that people make, and that an undo needs.
 
-use std::collections::BTreeMap;
-
 use memchr::memmem;
-use serde_json::value::RawValue;
 
 use super::layout::{Class, Record, ResourceId};
 use crate::storage::codec;
+use crate::storage::scanner::Scanner;
 
 /// The resources whose objects the built-in controllers make from other objects.
 const MANAGED_RESOURCES: [(&str, &str); 7] = [
@@ -20,8 +18,7 @@ const MANAGED_RESOURCES: [(&str, &str); 7] = [
 ];
 
 pub(super) fn classify(resource: &ResourceId, record: &Record) -> Class {
-    let is_routine =
-        is_controller_work(resource, record) || changes_only_status(record) == Some(true);
+    let is_routine = is_controller_work(resource, record) || changes_only_status(record);
     if is_routine {
         Class::Routine
     } else {
@@ -36,10 +33,10 @@ pub(super) fn begins_deletion(record: &Record) -> bool {
 
 fn is_terminating(object: &[u8]) -> bool {
     const FIELD: &str = "deletionTimestamp";
-    let metadata = || members(members(object)?.get("metadata")?.as_bytes());
-    // The search saves parsing nearly all objects.
+    let metadata = || Scanner::of_object(codec::metadata_of(object)?);
+    // The search saves scanning nearly all objects.
     memmem::find(object, FIELD.as_bytes()).is_some()
-        && metadata().is_some_and(|metadata| metadata.contains_key(FIELD))
+        && metadata().is_some_and(|metadata| metadata.find(FIELD).is_some())
 }
 
 fn is_controller_work(resource: &ResourceId, record: &Record) -> bool {
@@ -71,26 +68,33 @@ fn is_controller_work(resource: &ResourceId, record: &Record) -> bool {
         && (!record.before.is_empty() || resource.plural == "endpoints")
 }
 
-/// Returns `None` unless both versions are objects.
-fn changes_only_status(record: &Record) -> Option<bool> {
-    let mut before = members(&record.before)?;
-    let mut after = members(&record.after)?;
-    Some(take_metadata(&mut before)? == take_metadata(&mut after)? && before == after)
+fn changes_only_status(record: &Record) -> bool {
+    members_besides_status(&record.before)
+        .is_some_and(|before| Some(before) == members_besides_status(&record.after))
 }
 
-/// Removes the status and the metadata from an object's members, and returns the metadata that a
-/// status update leaves alone.
-fn take_metadata<'a>(object: &mut BTreeMap<&str, &'a str>) -> Option<BTreeMap<&'a str, &'a str>> {
-    object.remove("status");
-    let mut metadata = members(object.remove("metadata")?.as_bytes())?;
-    metadata.retain(|name, _| !matches!(*name, "managedFields" | "generation"));
-    Some(metadata)
-}
-
-/// Returns the text of each member of a JSON object.
-fn members(json: &[u8]) -> Option<BTreeMap<&str, &str>> {
-    let raw: BTreeMap<&str, &RawValue> = serde_json::from_slice(json).ok()?;
-    Some(raw.into_iter().map(|(name, v)| (name, v.get())).collect())
+/// Returns the names and values of what a status update leaves alone. Servers print them in a
+/// fixed order. `None` if `object` is not an object.
+fn members_besides_status(object: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
+    let mut scanner = Scanner::of_object(object)?;
+    let mut members = Vec::new();
+    while let Some(name) = scanner.next_name() {
+        match name {
+            b"status" => _ = scanner.take_value()?,
+            b"metadata" => {
+                scanner.enter()?;
+                while let Some(name) = scanner.next_name() {
+                    let value = scanner.take_value()?;
+                    if !matches!(name, b"managedFields" | b"generation") {
+                        members.push((name, value));
+                    }
+                }
+                scanner.leave()?;
+            }
+            _ => members.push((name, scanner.take_value()?)),
+        }
+    }
+    scanner.leave().map(|()| members)
 }
 
 #[cfg(test)]

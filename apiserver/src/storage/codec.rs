@@ -4,10 +4,11 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kontiki_base::Revision;
 use kontiki_base::object::Gvk;
-use kontiki_registry::json::after_string;
 use kontiki_registry::partial_json::Fields;
 use kontiki_tree::{Map, Text, Value, write_string};
 use serde::ser::{Serialize, Serializer};
+
+use super::scanner::Scanner;
 
 /// Bytes that `resourceVersion` adds to an object, not counting its digits.
 const RESOURCE_VERSION_OVERHEAD: usize = "\"resourceVersion\":\"\",".len();
@@ -200,13 +201,15 @@ pub(crate) fn splice_resource_version(
     stored: &[u8],
     revision: Revision,
 ) -> Option<VersionSpan> {
-    let open = find_member(stored, skip_whitespace(stored, 0), b"\"metadata\"")
-        .filter(|offset| stored.get(*offset) == Some(&b'{'))?;
+    let mut metadata = Scanner::of_object(stored)?.find("metadata")?;
+    metadata.enter()?;
+    // Insert it after `uid`, as Kubernetes does.
+    let uid = metadata
+        .find("uid")
+        .and_then(|mut uid| uid.take_value().map(|_| uid.offset()));
+    let split = uid.unwrap_or(metadata.offset());
     let digits = revision.to_resource_version();
     let start = out.len();
-    // Insert it after `uid`, as Kubernetes does.
-    let uid = find_member(stored, open, b"\"uid\"").and_then(|value| skip_value(stored, value));
-    let split = uid.unwrap_or(open + 1);
     out.put_slice(&stored[..split]);
     if uid.is_some() {
         out.put_u8(b',');
@@ -236,27 +239,26 @@ pub(crate) fn with_resource_version(stored: &[u8], revision: Revision) -> Option
 
 /// Returns the `metadata` of a serialized object.
 pub(crate) fn metadata_of(json: &[u8]) -> Option<&[u8]> {
-    let start = find_member(json, skip_whitespace(json, 0), b"\"metadata\"")?;
-    json.get(start..skip_value(json, start)?)
+    Scanner::of_object(json)?.find("metadata")?.take_value()
 }
 
 /// Returns the UID of a serialized object.
 pub(crate) fn uid_of(json: &[u8]) -> Option<String> {
-    let metadata = find_member(json, skip_whitespace(json, 0), b"\"metadata\"")?;
-    string_member(json, metadata, b"\"uid\"")
+    let mut metadata = Scanner::of_object(json)?.find("metadata")?;
+    metadata.enter()?;
+    string_member(metadata, "uid")
 }
 
-fn string_member(json: &[u8], open: usize, name: &[u8]) -> Option<String> {
-    let start = find_member(json, open, name)?;
-    serde_json::from_slice(json.get(start..skip_value(json, start)?)?).ok()
+fn string_member(object: Scanner<'_>, name: &str) -> Option<String> {
+    serde_json::from_slice(object.find(name)?.take_value()?).ok()
 }
 
 /// Returns the type of a serialized object.
 pub(crate) fn kind_of(json: &[u8]) -> Option<Gvk> {
-    let text = |name: &[u8]| string_member(json, skip_whitespace(json, 0), name);
+    let object = Scanner::of_object(json)?;
     Some(Gvk::from_api_version(
-        &text(b"\"apiVersion\"")?,
-        &text(b"\"kind\"")?,
+        &string_member(object, "apiVersion")?,
+        &string_member(object, "kind")?,
     ))
 }
 
@@ -272,73 +274,6 @@ pub(crate) fn replace_resource_version(
     out.put_slice(text.as_bytes());
     out.put_slice(&bytes[span.offset + span.len..]);
     out.freeze()
-}
-
-/// Returns the offset of the value of member `name` in the JSON object that starts at `open`.
-/// `name` includes its quotes.
-fn find_member(json: &[u8], open: usize, name: &[u8]) -> Option<usize> {
-    if json.get(open) != Some(&b'{') {
-        return None;
-    }
-    let mut at = open + 1;
-    loop {
-        at = skip_whitespace(json, at);
-        match json.get(at)? {
-            b',' => at += 1,
-            b'"' => {
-                let end = skip_string(json, at)?;
-                let colon = skip_whitespace(json, end);
-                if json.get(colon) != Some(&b':') {
-                    return None;
-                }
-                let value = skip_whitespace(json, colon + 1);
-                if &json[at..end] == name {
-                    return Some(value);
-                }
-                at = skip_value(json, value)?;
-            }
-            _ => return None,
-        }
-    }
-}
-
-fn skip_whitespace(json: &[u8], at: usize) -> usize {
-    json[at.min(json.len())..]
-        .iter()
-        .position(|b| !b.is_ascii_whitespace())
-        .map_or(json.len(), |n| at + n)
-}
-
-/// Returns the offset after the string that starts at `at`.
-fn skip_string(json: &[u8], at: usize) -> Option<usize> {
-    // Valid JSON goes on after a string.
-    let rest = after_string(json.get(at + 1..)?);
-    (!rest.is_empty()).then_some(json.len() - rest.len())
-}
-
-/// Returns the offset after the value that starts at `at`.
-fn skip_value(json: &[u8], at: usize) -> Option<usize> {
-    let mut depth = 0usize;
-    let mut at = at;
-    loop {
-        match json.get(at)? {
-            b'"' => at = skip_string(json, at)?,
-            b'{' | b'[' => {
-                depth += 1;
-                at += 1;
-            }
-            b'}' | b']' if depth == 0 => return Some(at),
-            b'}' | b']' => {
-                depth -= 1;
-                at += 1;
-            }
-            b',' if depth == 0 => return Some(at),
-            _ => at += 1,
-        }
-        if depth == 0 && matches!(json.get(at), Some(b',' | b'}' | b']') | None) {
-            return Some(at);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 //! - `writer`: the user and time that accompany a write, for the object history.
 //! - `undecodable`: the error for stored values that are not objects.
 //! - `cache`: the watch cache.
-//! - `codec`, `encryption`: the stored bytes, and encryption at rest.
+//! - `codec`, `scanner`, `encryption`: the stored bytes, and encryption at rest.
 //! - `resources`: the resource types that are served.
 //! - `versions`, `scale`: other views of a stored object.
 //! - `lease_manager`: store leases for objects that expire.
@@ -26,6 +26,7 @@ mod lease_manager;
 pub(crate) mod list;
 pub(crate) mod resources;
 pub(crate) mod scale;
+pub(crate) mod scanner;
 pub(crate) mod store;
 mod target;
 mod undecodable;
