@@ -26,6 +26,16 @@ fn parse_nanos(text: &str) -> Option<i128> {
     }
 }
 
+/// Returns false for the forms of ISO 8601 that jiff accepts and Go's `time.RFC3339` does not, and
+/// for leap seconds.
+fn has_go_layout(text: &str) -> bool {
+    let bytes = text.as_bytes();
+    matches!(
+        bytes.get(10..18),
+        Some([b'T', _, _, b':', _, _, b':', b'0'..=b'5'])
+    ) && matches!(bytes, [.., b'Z'] | [.., b'+' | b'-', _, _, b':', _, _])
+}
+
 fn epoch() -> DateTime {
     date(1970, 1, 1).at(0, 0, 0, 0)
 }
@@ -78,12 +88,14 @@ fn format_nanos_as_micro(nanos: i128) -> String {
 /// Returns the canonical form of a `metav1.Time`, as after decoding and re-encoding it. Returns
 /// `None` if it is invalid.
 pub fn normalize(text: &str) -> Option<String> {
-    parse(text).map(format)
+    parse(text).filter(|_| has_go_layout(text)).map(format)
 }
 
 /// Returns the canonical form of a `metav1.MicroTime`, which has exactly six fractional digits.
 pub fn normalize_micro(text: &str) -> Option<String> {
-    parse_nanos(text).map(format_nanos_as_micro)
+    parse_nanos(text)
+        .filter(|_| has_go_layout(text))
+        .map(format_nanos_as_micro)
 }
 
 #[cfg(test)]

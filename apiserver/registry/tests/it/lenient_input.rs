@@ -106,3 +106,24 @@ fn whole_numbers_of_a_custom_resource_lose_their_fraction() {
         "[1,1000,0,1.5,1e+30]"
     );
 }
+
+#[test]
+fn time_that_go_cannot_parse_is_rejected() {
+    for text in [
+        "2016-12-31T23:59:60Z",
+        "2026-01-01t00:00:00Z",
+        "2026-01-01T00:00:00z",
+        "2026-01-01 00:00:00Z",
+        "2026-01-01T00:00Z",
+        "20260101T000000Z",
+        "2026-01-01T00:00:00+01",
+        "2026-01-01T00:00:00+0100",
+        "2026-01-01T00:00:00+01:00[Europe/Paris]",
+    ] {
+        assert_eq!(time::normalize(text), None, "{text}");
+        assert_eq!(time::normalize_micro(text), None, "{text}");
+    }
+    for text in ["2026-01-01T00:00:00,5Z", "2025-12-31T22:30:00.5-01:30"] {
+        assert_eq!(time::normalize(text).unwrap(), "2026-01-01T00:00:00Z");
+    }
+}
