@@ -11,7 +11,7 @@ use std::fmt;
 use kontiki_tree::{Map, Number, Text, Value};
 
 use crate::field::MAX_PATH_BYTES;
-use crate::json::abbreviate;
+use crate::json::{abbreviate, go_json};
 use crate::schema::budget::Budget;
 use crate::schema::json;
 
@@ -107,9 +107,9 @@ impl PathElement {
                 let keys = keys
                     .iter()
                     .map(|(name, value)| (name.clone(), value.0.clone()));
-                format!("k:{}", Value::Object(keys.collect())).into()
+                format!("k:{}", go_json(&Value::Object(keys.collect()))).into()
             }
-            Self::Item(value) => format!("v:{}", value.0).into(),
+            Self::Item(value) => format!("v:{}", go_json(&value.0)).into(),
             Self::Index(i) => format!("i:{i}").into(),
         }
     }

@@ -251,7 +251,6 @@ fn message_type(id: MessageId) -> TypeRef<'static> {
     match message.shape {
         JsonShape::Object if message.is_atomic => TypeRef::Atomic,
         JsonShape::Object => TypeRef::Message(id),
-        JsonShape::RawJson => TypeRef::Schemaless,
         _ => TypeRef::Atomic,
     }
 }

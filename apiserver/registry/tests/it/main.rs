@@ -7,6 +7,7 @@
 mod api_warnings;
 mod feature_gates;
 mod field_paths;
+mod field_set_form;
 mod fuzz;
 mod go_compatibility;
 mod golden;
