@@ -128,7 +128,7 @@ impl EventCorrelator {
             RecordedEvent {
                 name: name.clone(),
                 count: event.count,
-                first_timestamp: event.timestamp,
+                first_timestamp: event.first_timestamp,
                 last_seen: now,
             },
         );
@@ -189,7 +189,7 @@ impl EventCorrelator {
     pub(super) fn first_timestamp_of(&self, event: &QueuedEvent, message: &str) -> WallMs {
         self.recorded
             .get(&event_key(event, message))
-            .map_or(event.timestamp, |recorded| recorded.first_timestamp)
+            .map_or(event.first_timestamp, |recorded| recorded.first_timestamp)
     }
 
     pub(super) fn forget(&mut self, name: &str) {

@@ -111,6 +111,7 @@ impl Recorder {
         reason: &str,
         message: String,
     ) {
+        let now = self.env.now_wall();
         let event = QueuedEvent {
             source,
             regarding,
@@ -118,7 +119,8 @@ impl Recorder {
             event_type,
             reason: reason.to_owned(),
             message,
-            timestamp: self.env.now_wall(),
+            timestamp: now,
+            first_timestamp: now,
             count: 1,
         };
         let mut queues = self.queues.lock();
@@ -144,7 +146,6 @@ fn event_namespace(event: &QueuedEvent) -> String {
 }
 
 fn event_object(event: &QueuedEvent, host: &str, name: &str, message: &str) -> Value {
-    let timestamp = rfc3339(event.timestamp);
     let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     json!({
         "apiVersion": "v1",
@@ -165,8 +166,8 @@ fn event_object(event: &QueuedEvent, host: &str, name: &str, message: &str) -> V
         "reportingComponent": event.source,
         "reportingInstance": host,
         "count": event.count,
-        "firstTimestamp": timestamp,
-        "lastTimestamp": timestamp,
+        "firstTimestamp": rfc3339(event.first_timestamp),
+        "lastTimestamp": rfc3339(event.timestamp),
     })
 }
 

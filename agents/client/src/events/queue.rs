@@ -25,6 +25,8 @@ pub(super) struct QueuedEvent {
     pub(super) reason: String,
     pub(super) message: String,
     pub(super) timestamp: WallMs,
+    /// The time of the earliest event that this one stands for.
+    pub(super) first_timestamp: WallMs,
     /// The number of events that this one stands for.
     pub(super) count: i64,
 }
@@ -58,8 +60,11 @@ impl EventQueue {
             event.reason.clone(),
         );
         if let Some(earlier) = self.combined.get_mut(&similarity) {
-            let count = earlier.count + event.count;
-            *earlier = QueuedEvent { count, ..event };
+            *earlier = QueuedEvent {
+                count: earlier.count + event.count,
+                first_timestamp: earlier.first_timestamp,
+                ..event
+            };
         } else if self.combined.len() < limits::MAX_QUEUED_EVENTS {
             self.entries.push_back(Entry::Combined(similarity.clone()));
             self.combined.insert(similarity, event);
@@ -144,6 +149,7 @@ pub(super) mod tests {
             reason: "R".into(),
             message: message.into(),
             timestamp: WallMs(1),
+            first_timestamp: WallMs(1),
             count: 1,
         }
     }
@@ -173,6 +179,21 @@ pub(super) mod tests {
                 "broken 1 failed"
             ]
         );
+    }
+
+    #[test]
+    fn combined_event_has_the_times_of_its_first_and_last_event() {
+        let mut queue = full_queue();
+        for time in [5, 6, 7].map(WallMs) {
+            queue.push(QueuedEvent {
+                timestamp: time,
+                first_timestamp: time,
+                ..pod_event("p", "a")
+            });
+        }
+        let combined = std::iter::from_fn(|| queue.pop()).last().unwrap();
+        assert_eq!(combined.first_timestamp, WallMs(5));
+        assert_eq!(combined.timestamp, WallMs(7));
     }
 
     #[test]
