@@ -5,6 +5,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
+
+use nix::time::ClockId;
+use nix::unistd::Pid;
 
 /// The unit of CPU time in `/proc`. The kernel ABI fixes it, regardless of the kernel's own tick
 /// rate.
@@ -31,7 +35,7 @@ impl ProcessUsage {
         for pid in pids {
             let read =
                 |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
-            sum.cpu_us += parse_cpu_us(&read("stat")).unwrap_or(0);
+            sum.cpu_us += cpu_us(*pid).unwrap_or(0);
             sum.written_bytes += parse_field(&read("io"), "write_bytes:").unwrap_or(0);
             sum.resident_bytes += parse_field(&read("status"), "VmRSS:").unwrap_or(0) * 1024;
         }
@@ -39,13 +43,11 @@ impl ProcessUsage {
     }
 }
 
-/// Parses the CPU time from `/proc/PID/stat`. The process name in that line can contain any
-/// character, including parentheses.
-fn parse_cpu_us(stat: &str) -> Option<u64> {
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-    let user: u64 = fields.nth(11)?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some((user + system) * TICK_US)
+/// Reads a process's CPU clock. The ticks in `/proc/PID/stat` are too coarse for a short workload.
+fn cpu_us(pid: u32) -> Option<u64> {
+    let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(pid.try_into().ok()?)).ok()?;
+    let time = Duration::from(clock.now().ok()?);
+    time.as_micros().try_into().ok()
 }
 
 fn parse_field(text: &str, name: &str) -> Option<u64> {
@@ -158,9 +160,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn cpu_time_is_finer_than_a_tick() {
+        let pids = BTreeSet::from([std::process::id()]);
+        assert!((0..10).any(|_| !ProcessUsage::read(&pids).cpu_us.is_multiple_of(TICK_US)));
+    }
+
+    #[test]
     fn proc_files_are_parsed() {
-        let stat = "7 (a ) b) S 1 7 7 0 -1 4194560 3062 0 0 0 250 50 0 0 20 0 1 0 5 2 3";
-        assert_eq!(parse_cpu_us(stat), Some(3_000_000));
         assert_eq!(
             parse_busy_us("cpu  10 1 5 100 7 2 3 4 0 0\ncpu0 1"),
             Some(250_000)
