@@ -3,6 +3,8 @@
 //! As in Kubernetes, a write loses such a field unless the stored object already uses it. Unlike in
 //! Kubernetes, the client is warned.
 
+use std::sync::LazyLock;
+
 use kontiki_tree::Value;
 
 use crate::gaps::pod_spec_path;
@@ -211,6 +213,18 @@ const FIELDS: &[DisabledField] = &[
     ),
 ];
 
+/// The alternative names at one level of a path.
+type Segment = Vec<&'static str>;
+
+/// The path of each of [`FIELDS`], split once instead of for every write.
+static PATTERNS: LazyLock<Vec<Vec<Segment>>> = LazyLock::new(|| {
+    let segments = |field: &DisabledField| {
+        let segments = field.path.split('.');
+        segments.map(|names| names.split('|').collect()).collect()
+    };
+    FIELDS.iter().map(segments).collect()
+});
+
 /// Returns the warnings for the fields that [`drop_fields`] removes from this write. `old` is the
 /// stored object, if there is one.
 pub fn warnings(resource_type: &ResourceType, object: &Value, old: Option<&Value>) -> Vec<String> {
@@ -252,15 +266,16 @@ fn fields_to_drop(
     object: &Value,
     old: Option<&Value>,
 ) -> Vec<(&'static DisabledField, Vec<&'static str>)> {
-    let pod_spec = at(object, pod_spec_path(resource_type));
+    let spec_path = pod_spec_path(resource_type);
+    let pod_spec = at(object, spec_path);
     let checks_pod_spec = pod_spec.is_object()
-        && !old.is_some_and(|old| at(old, pod_spec_path(resource_type)).is_same(pod_spec))
+        && !old.is_some_and(|old| at(old, spec_path).is_same(pod_spec))
         && !is_from_stored_template(object);
     let mut found: Vec<(_, Vec<&str>)> = Vec::new();
     let mut trail = Vec::new();
-    for field in FIELDS {
+    for (field, pattern) in FIELDS.iter().zip(&*PATTERNS) {
         let prefix: &[&str] = match field.scope {
-            Scope::PodSpec if checks_pod_spec => pod_spec_path(resource_type),
+            Scope::PodSpec if checks_pod_spec => spec_path,
             Scope::Kind(group, kind)
                 if group == resource_type.group && kind == resource_type.kind =>
             {
@@ -277,7 +292,7 @@ fn fields_to_drop(
             }
         };
         trail.clear();
-        visit(at(object, prefix), field.path, &mut trail, &mut on_match);
+        visit(at(object, prefix), pattern, &mut trail, &mut on_match);
     }
     found
 }
@@ -286,18 +301,17 @@ fn fields_to_drop(
 /// path to `value`.
 fn visit(
     value: &Value,
-    pattern: &'static str,
+    pattern: &[Segment],
     trail: &mut Vec<&'static str>,
     on_match: &mut impl FnMut(&[&'static str]),
 ) {
-    if pattern.is_empty() {
+    let Some((names, rest)) = pattern.split_first() else {
         if is_set(value, &[]) {
             on_match(trail);
         }
         return;
-    }
-    let (segment, rest) = pattern.split_once('.').unwrap_or((pattern, ""));
-    for name in segment.split('|') {
+    };
+    for &name in names {
         trail.push(name);
         let mut descend = |child| visit(child, rest, trail, on_match);
         match (name, value) {

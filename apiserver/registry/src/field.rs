@@ -28,8 +28,12 @@ impl Path {
 
     /// Concatenates parts, up to [`MAX_PATH_BYTES`].
     fn from_parts(parts: &[&str]) -> Self {
-        if parts.iter().map(|part| part.len()).sum::<usize>() <= MAX_PATH_BYTES {
-            return Self(parts.concat());
+        let length = parts.iter().map(|part| part.len()).sum();
+        if length <= MAX_PATH_BYTES {
+            // Validating a pod builds hundreds of paths, and `concat` is slower for so few parts.
+            let mut text = String::with_capacity(length);
+            parts.iter().for_each(|part| text.push_str(part));
+            return Self(text);
         }
         let text: String = parts
             .iter()
