@@ -25,8 +25,9 @@ pub fn nesting_depth(value: &Value) -> usize {
     match value {
         Value::Array(list) => 1 + list.iter().map(nesting_depth).max().unwrap_or(0),
         Value::Object(map) => match map.as_unparsed() {
-            Some(json) => nesting_depth_of_text(json),
-            None => 1 + map.values().map(nesting_depth).max().unwrap_or(0),
+            // Unlike a scan of the text, a walk does not depend on the length of the strings.
+            Some(json) if !map.is_parsed() => nesting_depth_of_text(json),
+            _ => 1 + map.values().map(nesting_depth).max().unwrap_or(0),
         },
         _ => 0,
     }
