@@ -127,6 +127,7 @@ const UPGRADES: &[Step] = &[
     step("upgrade-0.1.0", &[BUILD, ".ci/release/check-upgrade 83e6ec423666 rolling_upgrade"]),
     step("upgrade-0.2.0", &[BUILD, ".ci/release/check-upgrade 577303595b4b"]),
     step("upgrade-0.3.0", &[BUILD, ".ci/release/check-upgrade 7c51ebf3e95a"]),
+    step("upgrade-0.4.0", &[BUILD, ".ci/release/check-upgrade 05035117b31f"]),
 ];
 
 #[rustfmt::skip]
@@ -167,7 +168,7 @@ const SLOW_CHECKS: &[Step] = &[
     step("instructions", &[
         "require valgrind vgdb",
         OPTIMIZED,
-        "last_release=$(.ci/release/build-earlier 7c51ebf3e95a release)",
+        "last_release=$(.ci/release/build-earlier 05035117b31f release)",
         r#"kontiki bench instructions --vs "$last_release" --max-growth 5"#,
     ]),
     step("request-memory", &[
