@@ -203,7 +203,11 @@ fn backup_row(member: &Member, now: i64) -> Option<Vec<String>> {
 fn node_row(node: &Node) -> Vec<String> {
     let ready = format!(
         "{}{}",
-        if node.ready { "yes" } else { "NO" },
+        match (node.ready, node.suspected) {
+            (false, _) => "NO",
+            (true, true) => "SUSPECTED",
+            (true, false) => "yes",
+        },
         if node.cordoned { ",cordoned" } else { "" }
     );
     [

@@ -61,8 +61,10 @@ fn fail_next_request(browser: &Browser, pattern: &str, result: &str) {
 fn check_timeline_shows_failures(cluster: &Cluster, browser: &Browser) {
     let node = &cluster.state()["nodes"][1];
     signal(node, "-STOP");
-    let taints = || kubectl(cluster, "get node/node-2 -o jsonpath={.spec.taints}");
-    eventually("the node is tainted", || taints().contains("unreachable"));
+    let conditions = || kubectl(cluster, "get node/node-2 -o jsonpath={.status.conditions}");
+    eventually("the node is suspected", || {
+        conditions().contains("NoHeartbeats")
+    });
     signal(node, "-CONT");
     browser.click("tabs", "Changes");
     browser.wait_for_text("#Changes", "is reachable again");
@@ -78,7 +80,7 @@ fn check_timeline_shows_failures(cluster: &Cluster, browser: &Browser) {
     });
     signal(&cluster.server(leader), "-KILL");
     let changes = browser.wait_for_text("#Changes", "became leader in term");
-    for expected in ["became unreachable", "created by kontiki-admin"] {
+    for expected in ["became suspected", "created by kontiki-admin"] {
         assert!(changes.contains(expected), "{expected}: {changes}");
     }
     browser.click("tabs", "Overview");

@@ -52,6 +52,7 @@ fn stateful_pod_is_fenced_before_replacement_and_keeps_its_data() {
             .count()
             == 3
     });
+    cri_cluster.kubectl("annotate csidriver disks.example.com csi.kontiki.dev/detach-fences=true");
     cri_cluster.apply(STATEFUL_SET);
     let cluster = &cri_cluster.0;
     cluster

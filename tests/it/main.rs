@@ -22,6 +22,7 @@ mod etcdctl;
 mod experiment_authors;
 mod experiments;
 mod failover;
+mod false_alarm;
 mod fitness;
 mod grpc;
 mod guards;

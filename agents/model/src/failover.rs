@@ -6,11 +6,13 @@
 //! 1. The node sets the condition before it starts the pod. Each linearizable read that finds it
 //!    True allows the pod to run for the lease duration, counted from before the read. After that a
 //!    watchdog kills the pod.
-//! 2. The servers set the condition to False when they declare the node lost. Every read that found
+//! 2. The servers set the condition to False when they suspect the node. Every read that found
 //!    it True began before that write.
 //! 3. After they have observed their own write, the servers wait for the lease duration plus a
 //!    margin. Then they terminate the pod, unless it has changed: a node that comes back in time
 //!    sets the condition again.
+//!
+//! A finalizer keeps the pod until it has terminated, so that no deletion shortens the wait.
 //!
 //! Safety depends neither on a wall clock nor on accurate heartbeats.
 
@@ -30,6 +32,8 @@ pub const ANNOTATION: &str = "kontiki.dev/failover-seconds";
 /// Type of the pod condition that represents the lease. Its message is the lease duration, such as
 /// `30s`.
 pub const CONDITION: &str = "kontiki.dev/FailoverLease";
+/// The finalizer of a pod that has a lease and has not terminated.
+pub const FINALIZER: &str = "kontiki.dev/failover-lease";
 /// Reason of the `DisruptionTarget` condition on a pod whose lease has expired and can no longer be
 /// renewed.
 pub const FAILED_OVER: &str = "FailedOver";

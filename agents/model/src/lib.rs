@@ -13,6 +13,7 @@
 //! - [`cloud_provider`]: the taint and the annotation that a cloud controller manager reads.
 //! - [`dra`]: dynamic resource allocation.
 //! - [`failover`]: the lease on a pod that must never run twice.
+//! - [`suspicion`]: the state of a node that has just become silent.
 //! - [`node_silence`]: the periods in which the leader hears from no node.
 //! - [`feed`]: what each node needs to know besides its own pods.
 //! - [`proxy`]: a node's nftables rules for Services and NetworkPolicies.
@@ -52,6 +53,7 @@ pub mod pv_helpers;
 pub mod resources;
 pub mod selector;
 pub mod store;
+pub mod suspicion;
 pub mod taint;
 
 pub use cluster_state::ClusterState;

@@ -1,9 +1,9 @@
 //! Tracks the periods in which the leader hears from no node at all.
 //!
-//! The likely cause is then the leader itself or the network, and not every node at once. The node
-//! lifecycle controller therefore leaves pods alone during such a period. If it outlasts all
-//! grace periods, it is a full disruption. The nodes then reconnect one by one, so those that are
-//! still missing get a new grace period, as upstream's do.
+//! The likely cause is then the leader itself or the network, and not every node at once. So no
+//! traffic moves, and no pod fails over or is evicted, during such a period. If it outlasts the
+//! nodes' suspicion periods, it is a full disruption. The nodes then reconnect one by one, so those
+//! that are still missing get more time, as upstream's do.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use kontiki_base::mutant;
 pub struct NodeSilence {
     /// How long the node has sent no heartbeat.
     pub(crate) duration: Duration,
+    /// How long the node may be silent before it is suspected.
     pub(crate) grace_period: Duration,
 }
 

@@ -60,7 +60,7 @@ fn takeover_delay(
     fencing_delay: Option<Duration>,
 ) -> Duration {
     let has_same_kernel = from.boot_id().is_some() && from.boot_id() == to.boot_id();
-    // After a reboot or a change of address, the node must be back before it is marked unreachable.
+    // After a reboot or a change of address, the node must be back before it is suspected.
     if from.address() == to.address() || (has_same_kernel && fencing_delay.is_none()) {
         return grace_period / 2;
     }
@@ -92,7 +92,12 @@ impl Takeover<'_> {
 
     /// Returns how long the registered machine must have been silent.
     fn required_silence(&self, fencing_delay: Option<Duration>) -> Duration {
-        let grace_period = self.caches.state().settings.node_grace_period;
+        let grace_period = {
+            let settings = &self.caches.state().settings;
+            settings
+                .node_suspicion_period
+                .min(settings.node_grace_period)
+        };
         if self.hello.was_refused {
             REFUSED_AGENT_DELAY.max(grace_period + fencing_delay.unwrap_or_default())
         } else {

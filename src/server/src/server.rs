@@ -300,6 +300,7 @@ fn new_caches(
         .context("the CA certificate in --ca is not valid PEM")?;
     let settings = Settings {
         root_ca_pem: root_ca,
+        node_suspicion_period: args.node_monitor.suspicion_period(),
         node_grace_period: args.node_monitor.node_monitor_grace_period,
         is_sandbox: args.sandbox,
         load_balancer: args.floating.load_balancer(),

@@ -21,9 +21,17 @@ pub struct NodeMonitorArgs {
     #[arg(value_parser = parse_heartbeat_interval)]
     pub node_heartbeat_interval: Duration,
 
-    /// Time without a heartbeat after which a node is marked unreachable. It must be at least six
-    /// times the --node-heartbeat-interval of every server
-    #[arg(long, value_name = "DURATION", default_value = "6s", help_heading = HEADING)]
+    /// Time without a heartbeat after which traffic leaves a node and its stateless pods get spares.
+    /// It must be at least six times the --node-heartbeat-interval of every server [default: six
+    /// intervals]
+    #[arg(long, value_name = "DURATION", help_heading = HEADING)]
+    #[arg(value_parser = parse_duration_or_nanos)]
+    node_suspicion_period: Option<Duration>,
+
+    /// Time without a heartbeat after which a node is marked unreachable and its pods not ready. It
+    /// must be at least six times the --node-heartbeat-interval of every server. Operators of
+    /// databases rely on it being no shorter than the default
+    #[arg(long, value_name = "DURATION", default_value = "50s", help_heading = HEADING)]
     #[arg(value_parser = parse_duration_or_nanos)]
     pub node_monitor_grace_period: Duration,
 }
@@ -38,14 +46,25 @@ fn parse_heartbeat_interval(text: &str) -> Result<Duration> {
 }
 
 impl NodeMonitorArgs {
-    /// Rejects a grace period in which healthy nodes would be marked unreachable.
+    pub fn suspicion_period(&self) -> Duration {
+        let default = self.node_heartbeat_interval * MIN_INTERVALS_PER_GRACE_PERIOD;
+        self.node_suspicion_period.unwrap_or(default)
+    }
+
+    /// Rejects periods in which healthy nodes would be suspected or marked unreachable.
     pub fn validate(&self) -> Result<()> {
         let interval = self.node_heartbeat_interval;
         let minimum = interval * MIN_INTERVALS_PER_GRACE_PERIOD;
         ensure!(
-            self.node_monitor_grace_period >= minimum,
-            "--node-monitor-grace-period is too short for a --node-heartbeat-interval of \
+            self.suspicion_period() >= minimum,
+            "--node-suspicion-period is too short for a --node-heartbeat-interval of \
              {interval:?}: set it to at least {minimum:?}"
+        );
+        ensure!(
+            self.node_monitor_grace_period >= self.suspicion_period(),
+            "--node-monitor-grace-period is shorter than the --node-suspicion-period, which is six \
+             heartbeat intervals or more: set it to at least {:?}",
+            self.suspicion_period()
         );
         Ok(())
     }
@@ -77,10 +96,9 @@ mod tests {
             args.node_heartbeat_interval,
             kontiki_agents::session::HEARTBEAT_INTERVAL
         );
-        assert_eq!(
-            args.node_monitor_grace_period,
-            kontiki_control::cluster_state::Settings::default().node_grace_period
-        );
+        let settings = kontiki_control::cluster_state::Settings::default();
+        assert_eq!(args.node_monitor_grace_period, settings.node_grace_period);
+        assert_eq!(args.suspicion_period(), settings.node_suspicion_period);
     }
 
     #[test]
@@ -89,6 +107,8 @@ mod tests {
         for (flags, expected) in [
             ("--node-heartbeat-interval 10s", "at least 60s"),
             ("--node-monitor-grace-period 60", "at least 6s"),
+            ("--node-suspicion-period 5s", "at least 6s"),
+            ("--node-suspicion-period 70s", "at least 70s"),
             ("--node-heartbeat-interval 10", "from 1s to 30s"),
             ("--node-heartbeat-interval 1m", "from 1s to 30s"),
         ] {

@@ -61,7 +61,13 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
             "--history-retention",
             format!("{:?}", args.history.retention()),
         ),
-        ("--node-monitor-grace-period", format!("{grace_period:?}")),
+        (
+            "--node-suspicion-period and --node-monitor-grace-period",
+            format!(
+                "{:?} and {grace_period:?}",
+                args.node_monitor.suspicion_period()
+            ),
+        ),
         ("--node-provider", presence(args.node_groups.has_provider())),
     ];
     let other_settings = [
@@ -86,7 +92,7 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
 pub(crate) fn flags_to_repeat(args: &ServerArgs, configured: &Settings) -> Vec<String> {
     of_server(args, &KeyNames::default())
         .into_iter()
-        .map(|setting| setting.name)
+        .flat_map(|setting| Vec::from_iter(setting.name.split(" and ").map(str::to_owned)))
         // A joining server inherits this one.
         .filter(|flag| flag != FLOATING_ADDRESS)
         .filter(|flag| configured.contains_key(flag.trim_start_matches('-')))

@@ -492,15 +492,17 @@ fn tolerates_cordon(pod: &Pod) -> bool {
     tolerations(pod).iter().any(|t| tolerates(t, &taint))
 }
 
+/// A suspected node counts as cordoned.
 pub(super) fn check_cordon(pod: &Pod, node: &Node) -> Option<FilterFailure> {
-    let is_cordoned = node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true);
-    (is_cordoned && !tolerates_cordon(pod)).then(|| {
-        FilterFailure::new(
-            Filter::Node,
-            "node(s) were unschedulable",
-            "the node is cordoned",
-        )
-    })
+    let detail = if node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true) {
+        "the node is cordoned"
+    } else if crate::suspicion::is_suspected(node) {
+        "the node sends no heartbeats"
+    } else {
+        return None;
+    };
+    (!tolerates_cordon(pod))
+        .then(|| FilterFailure::new(Filter::Node, "node(s) were unschedulable", detail))
 }
 
 /// Returns a feature that the pod needs and the node does not declare.

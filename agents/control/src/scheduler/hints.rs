@@ -109,6 +109,7 @@ fn node_event(pair: &OldNew<Node>) -> Option<ClusterEvent> {
         (
             node.metadata.labels.clone(),
             spec,
+            crate::suspicion::is_suspected(node),
             allocatable(node),
             local_storage_dir(node).is_some(),
             filter::declared_features(node).to_vec(),

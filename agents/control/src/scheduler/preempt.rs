@@ -143,7 +143,9 @@ impl CandidateSearch {
             .spec
             .as_ref()
             .and_then(|s| s.preemption_policy.as_deref());
+        // A spare exists on a suspicion, and a preemption cannot be taken back.
         let may_find_victims = policy != Some("Never")
+            && crate::suspicion::spare_for(pod).is_none()
             && snapshot
                 .lowest_priority()
                 .is_some_and(|lowest| lowest < priority(pod));

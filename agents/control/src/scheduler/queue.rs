@@ -264,6 +264,7 @@ impl SchedulingQueue {
 fn affects_scheduling(old: &Pod, new: &Pod) -> bool {
     old.spec != new.spec
         || old.metadata.labels != new.metadata.labels
+        || crate::suspicion::spare_for(old) != crate::suspicion::spare_for(new)
         || !device::resource_claim::claim_keys(old).eq(device::resource_claim::claim_keys(new))
         || request_mappings(old) != request_mappings(new)
 }

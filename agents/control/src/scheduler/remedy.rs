@@ -185,7 +185,12 @@ fn is_outage_taint(taint: &Taint) -> bool {
 
 fn fix_node_constraints(pod: &Pod, node: &Node) -> Option<Change> {
     if check_cordon(pod, node).is_some() {
-        return Some(Change::Uncordon);
+        let is_cordoned = node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true);
+        return Some(if is_cordoned {
+            Change::Uncordon
+        } else {
+            Change::MakeNodeReady
+        });
     }
     if let Some(taint) = untolerated_taint(pod, node) {
         return Some(if is_outage_taint(taint) {

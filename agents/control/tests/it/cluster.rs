@@ -612,13 +612,13 @@ fn unreachable_node_is_tainted_and_its_pods_are_replaced() {
             .count()
     };
     assert!(active_pods_on(&c, "n1") > 0);
-    report_heartbeats(&mut c, &[("n0", 100), ("n1", 5_900), ("n2", 100)]);
+    report_heartbeats(&mut c, &[("n0", 100), ("n1", 49_900), ("n2", 100)]);
     run_controllers(&mut c);
     assert!(
         taints(&c, "n1").is_empty(),
         "the node must not be tainted within the grace period"
     );
-    report_heartbeats(&mut c, &[("n0", 100), ("n1", 6_100), ("n2", 100)]);
+    report_heartbeats(&mut c, &[("n0", 100), ("n1", 50_100), ("n2", 100)]);
     run_controllers(&mut c);
     assert_eq!(ready_status(&c, "n1"), "Unknown");
     assert_eq!(
@@ -670,7 +670,7 @@ fn unreachable_node_is_tainted_and_its_pods_are_replaced() {
 fn pods_on_out_of_service_node_are_force_deleted() {
     let mut c = Cluster::new(15);
     deploy_web(&mut c, 6);
-    report_heartbeats(&mut c, &[("n0", 100), ("n1", 6_100), ("n2", 100)]);
+    report_heartbeats(&mut c, &[("n0", 100), ("n1", 50_100), ("n2", 100)]);
     run_controllers(&mut c);
     let stuck = |c: &Cluster| c.pods().filter(|p| p["spec"]["nodeName"] == "n1").count();
     assert!(stuck(&c) > 0, "evicted pods wait for their kubelet");
@@ -742,11 +742,10 @@ fn node_lifecycle_restarts_grace_period_and_rate_limits_evictions() {
         c.now,
         BTreeMap::from([
             ("n0".into(), with_heartbeat),
-            ("n1".into(), without_heartbeat(7_000)),
-            ("n2".into(), without_heartbeat(7_000)),
+            ("n1".into(), without_heartbeat(51_000)),
+            ("n2".into(), without_heartbeat(51_000)),
         ]),
     );
-    assert_eq!(requests.len(), 1);
     c.queue.extend(requests);
     run_controllers(&mut c);
     let no_execute_count = |c: &Cluster| {
@@ -805,7 +804,7 @@ fn pod_gc_completes_a_force_deletion_on_an_unreachable_node() {
     c.apply(pod);
     run_controllers(&mut c);
     assert_eq!(count(&c, Kind::Pod), 1, "a reachable node removes the pod");
-    report_heartbeats(&mut c, &[("n0", 100), ("n1", 6_100), ("n2", 100)]);
+    report_heartbeats(&mut c, &[("n0", 100), ("n1", 50_100), ("n2", 100)]);
     run_controllers(&mut c);
     assert_eq!(count(&c, Kind::Pod), 0);
 }

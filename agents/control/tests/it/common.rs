@@ -209,7 +209,9 @@ impl Cluster {
         let finalizers = object["metadata"]["finalizers"]
             .as_array()
             .is_some_and(|f| !f.is_empty());
-        let is_scheduled_pod = kind == Kind::Pod && !object["spec"]["nodeName"].is_null();
+        let is_scheduled_pod = kind == Kind::Pod
+            && !object["spec"]["nodeName"].is_null()
+            && object["metadata"]["deletionGracePeriodSeconds"] != 0;
         let has_namespace_finalizers = kind == Kind::Namespace
             && object["spec"]["finalizers"]
                 .as_array()
@@ -303,6 +305,9 @@ impl Cluster {
         if is_graceful || has_finalizers {
             if object["metadata"]["deletionTimestamp"].is_null() {
                 object["metadata"]["deletionTimestamp"] = json!(meta::rfc3339(self.now));
+                if grace_period_seconds == Some(0) {
+                    object["metadata"]["deletionGracePeriodSeconds"] = json!(0);
+                }
                 self.write_object(kind, object, "");
             }
         } else {

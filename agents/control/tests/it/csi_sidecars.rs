@@ -326,12 +326,18 @@ fn volume_stays_attached_until_its_node_cannot_write() {
         "unmounted",
         "out of service",
         "force-detach timeout",
+        "leased, but the driver does not fence",
         "fenced",
     ] {
         let mut fixture = Fixture::new(1);
         fixture.cluster.apply(new_pvc("data", json!({})));
         fixture.create_pod("p", "data", Some("n0"));
         if scenario == "fenced" {
+            let annotations = json!({ "csi.kontiki.dev/detach-fences": "true" });
+            let patch = json!({ "metadata": { "annotations": annotations } });
+            fixture.patch(Kind::CSIDriver, DRIVER, patch);
+        }
+        if scenario == "fenced" || scenario.starts_with("leased") {
             fixture.patch(
                 Kind::Pod,
                 "p",

@@ -3,6 +3,7 @@
 use kontiki_base::object::ObjectKey;
 use kontiki_control::cluster_state::NodeLiveness;
 use kontiki_control::{Kind, controllers};
+use kontiki_control::{meta, suspicion};
 use serde_json::{Value, json};
 
 use crate::common::Cluster;
@@ -33,13 +34,16 @@ fn ready_after_silence(c: &mut Cluster, age_ms: u64) -> [Value; 2] {
     let requests = controllers::tick(&mut c.state, c.now, ages);
     c.queue.extend(requests);
     while c.step() {}
-    nodes.map(|name| node(c, name)["status"]["conditions"][0]["status"].clone())
+    let status = |name| meta::node_condition_status(c.state.node(name).unwrap(), "Ready");
+    nodes.map(|name| json!(status(name)))
 }
 
 #[test]
-fn kubelet_has_upstreams_grace_period() {
+fn kubelet_is_not_suspected_before_upstreams_grace_period() {
     let mut c = cluster_with_kubelet();
-    assert_eq!(ready_after_silence(&mut c, 20_000), ["True", "Unknown"]);
+    assert_eq!(ready_after_silence(&mut c, 20_000), ["True"; 2]);
+    let is_marked = |name| suspicion::condition(c.state.node(name).unwrap()).is_some();
+    assert_eq!(["n0", "n1"].map(is_marked), [false, true]);
     assert_eq!(ready_after_silence(&mut c, 51_000), ["Unknown"; 2]);
 }
 

@@ -40,6 +40,7 @@ mod scheduling_spread;
 mod scheduling_volumes;
 mod statefulsets;
 mod storage_protection;
+mod suspected_nodes;
 mod template_encodings;
 mod undecodable;
 mod unreachable_nodes;

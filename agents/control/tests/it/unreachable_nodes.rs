@@ -8,10 +8,17 @@ use kontiki_control::cluster_state::NodeLiveness;
 use kontiki_control::controllers::node::explain::explain_unreachable_node;
 use kontiki_control::controllers::{self};
 use kontiki_control::failover::{ANNOTATION, FailoverLease};
+use kontiki_control::suspicion::is_suspected;
 use kontiki_control::{Kind, meta};
 use serde_json::{Value, json};
 
 use crate::common::{Cluster, deployment, is_active, is_ready, manifest, merge};
+
+fn report_ready(node: &mut Value) {
+    let conditions = node["status"]["conditions"].as_array_mut().unwrap();
+    let ready = conditions.iter_mut().find(|c| c["type"] == "Ready");
+    ready.unwrap()["status"] = json!("True");
+}
 
 /// A Deployment with one pod, whose node the tests make unreachable.
 struct Fixture {
@@ -156,9 +163,9 @@ fn pending_replacement_is_deleted_when_node_recovers() {
         .get(Kind::Node, &fixture.node_name)
         .unwrap()
         .clone();
-    node["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }]);
+    report_ready(&mut node);
     fixture.cluster.set_status(Kind::Node, node);
-    fixture.advance(1, &[]);
+    fixture.advance(3, &[]);
     assert_eq!(fixture.active_pod_uids(), before);
 }
 
@@ -170,7 +177,7 @@ fn pods_are_unchanged_while_all_nodes_are_unreachable() {
         let before = fixture.active_pod_uids();
         fixture.advance(600, &["n0", "n1", "n2"]);
         assert_eq!(fixture.active_pod_uids(), before);
-        fixture.assert_explanation("3 of 3 nodes are not ready");
+        fixture.assert_explanation("3 of 3 nodes are silent");
     }
 }
 
@@ -206,7 +213,7 @@ fn pod_that_must_not_run_twice_is_not_replaced_and_reports_why() {
             with_pod_spec(json!({
                 "volumes": [{ "name": "v", "persistentVolumeClaim": { "claimName": "data" } }],
             })),
-            "PVC data",
+            "volume v holds state",
         ),
         (
             Fixture::with_failover("10"),
@@ -284,7 +291,7 @@ impl Outage {
             // Heartbeats are not in step, so the grace periods end at different ticks.
             last_heartbeat_ms: [60_000, 59_400, 58_800],
         };
-        assert_eq!(outage.nodes_with_ready_pods(), Self::NODES);
+        assert_eq!(outage.trusted_nodes(), Self::NODES);
         outage
     }
 
@@ -308,37 +315,34 @@ impl Outage {
             self.cluster.queue.extend(requests);
             for name in &Self::NODES[..connected] {
                 let mut node = self.cluster.get(Kind::Node, name).unwrap().clone();
-                node["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }]);
+                report_ready(&mut node);
                 self.cluster.set_status(Kind::Node, node);
             }
             while self.cluster.step() {}
         }
     }
 
-    fn nodes_with_ready_pods(&self) -> Vec<&str> {
-        let pods = self.cluster.pods();
-        let ready = pods.filter(|pod| is_active(pod) && is_ready(pod));
-        let mut nodes: Vec<&str> = ready
-            .map(|pod| pod["spec"]["nodeName"].as_str().unwrap())
-            .collect();
-        nodes.sort_unstable();
-        nodes.dedup();
-        nodes
+    /// Returns the nodes that get traffic.
+    fn trusted_nodes(&self) -> Vec<&str> {
+        let is_trusted = |name: &&str| !is_suspected(self.cluster.state.node(name).unwrap());
+        Self::NODES.into_iter().filter(is_trusted).collect()
     }
 
     #[track_caller]
     fn assert_pods_are_untouched(&self) {
         let pods = self.cluster.pods();
-        let untouched: Vec<_> = pods.map(|pod| is_active(pod) && is_ready(pod)).collect();
+        let untouched: Vec<_> = pods.map(is_active).collect();
         assert_eq!(untouched, [true; Self::REPLICAS as usize]);
+        assert_eq!(self.trusted_nodes(), Self::NODES);
     }
 }
 
 #[test]
-fn leader_that_hears_no_node_marks_the_nodes_but_not_their_pods() {
+fn leader_that_hears_no_node_marks_the_nodes_and_their_pods_but_evicts_none() {
     let mut outage = Outage::new();
     outage.advance(600, 0);
     outage.assert_pods_are_untouched();
+    assert!(!outage.cluster.pods().any(is_ready));
     for name in Outage::NODES {
         let node = outage.cluster.state.node(name).unwrap();
         assert_eq!(meta::node_condition_status(node, "Ready"), "Unknown");
@@ -358,13 +362,13 @@ fn nodes_that_return_one_by_one_keep_their_pods() {
 }
 
 #[test]
-fn node_that_does_not_return_loses_its_pods_after_a_new_grace_period() {
+fn node_that_does_not_return_is_suspected_after_the_recovery_period() {
     let mut outage = Outage::new();
     outage.advance(20, 0);
     outage.advance(19, 2);
     outage.assert_pods_are_untouched();
     outage.advance(4, 2);
-    assert_eq!(outage.nodes_with_ready_pods(), ["n0", "n1"]);
+    assert_eq!(outage.trusted_nodes(), ["n0", "n1"]);
 }
 
 #[test]
@@ -373,7 +377,7 @@ fn node_that_has_returned_has_its_usual_grace_period() {
     outage.advance(20, 0);
     outage.advance(2, 2);
     outage.advance(7, 1);
-    assert_eq!(outage.nodes_with_ready_pods(), ["n0", "n2"]);
+    assert_eq!(outage.trusted_nodes(), ["n0", "n2"]);
 }
 
 #[test]
@@ -382,7 +386,7 @@ fn short_silence_of_all_nodes_does_not_delay_the_detection_of_a_dead_one() {
     outage.advance(4, 0);
     outage.assert_pods_are_untouched();
     outage.advance(2, 2);
-    assert_eq!(outage.nodes_with_ready_pods(), ["n0", "n1"]);
+    assert_eq!(outage.trusted_nodes(), ["n0", "n1"]);
 }
 
 #[test]
@@ -397,7 +401,8 @@ fn lost_replica_is_replaced_once_the_strategy_allows_it() {
 
 #[test]
 fn lost_replica_is_replaced_once_its_shared_pvc_is_observed() {
-    let volume = json!({ "name": "v", "persistentVolumeClaim": { "claimName": "data" } });
+    let source = json!({ "claimName": "data", "readOnly": true });
+    let volume = json!({ "name": "v", "persistentVolumeClaim": source });
     let mut fixture = Fixture::new(&json!({ "template": { "spec": { "volumes": [volume] } } }));
     fixture.advance_unreachable(10);
     let spec = json!({ "accessModes": ["ReadWriteMany"] });

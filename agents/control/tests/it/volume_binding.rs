@@ -483,14 +483,15 @@ fn forced_detach_waits_six_minutes_after_the_last_pod() {
 }
 
 #[test]
-fn volume_of_a_finished_pod_is_not_attached_to_its_deleted_node() {
+fn volume_is_detached_from_a_deleted_node_after_six_minutes() {
     let mut c = Cluster::new(1);
     let metadata = json!({"annotations": {attachment::MANAGED_ATTACH_ANNOTATION: "true"}});
     c.patch(Kind::Node, "n0", json!({"metadata": metadata}));
     use_csi_volume(&mut c, "v");
     c.patch(Kind::Pod, "v", json!({"status": {"phase": "Succeeded"}}));
     c.remove_object(Kind::Node, &ObjectKey::new("", "n0"));
-    assert!(!is_attached_after(&mut c, 0));
+    assert!(is_attached_after(&mut c, 359));
+    assert!(!is_attached_after(&mut c, 1));
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod graph;
 mod heartbeats;
 pub mod job_pods;
 mod pods;
+mod released_pod_cidrs;
 mod schedule_changes;
 mod service_index;
 mod volume_index;
@@ -49,6 +50,7 @@ use kontiki_base::Uid;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 pub use pods::Pods;
+pub use released_pod_cidrs::ReleasedPodCidrs;
 pub use schedule_changes::ScheduleChanges;
 pub use service_index::{SERVICE_NAME_LABEL, ServiceIndex};
 pub use volume_index::{VolumeIndex, attributes_classes, pvcs_of_pod};
@@ -83,6 +85,8 @@ pub struct Settings {
     /// PEM bundle for the [`ROOT_CA_NAME`](crate::kind::ROOT_CA_NAME) ConfigMaps. If empty, they
     /// are not written.
     pub root_ca_pem: String,
+    /// A node that sends no heartbeat for this long is [suspected](crate::suspicion).
+    pub node_suspicion_period: Duration,
     /// A node that sends no heartbeat for this long is marked unreachable.
     pub node_grace_period: Duration,
     /// The grace period for a node that has not reported since it registered.
@@ -101,8 +105,9 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             root_ca_pem: String::new(),
-            node_grace_period: Duration::from_secs(6),
-            node_startup_grace_period: Duration::from_secs(20),
+            node_suspicion_period: Duration::from_secs(6),
+            node_grace_period: Duration::from_secs(50),
+            node_startup_grace_period: Duration::from_secs(60),
             missing_node_quarantine: Duration::from_secs(40),
             terminated_pod_gc_threshold: 12_500,
             is_sandbox: false,
@@ -245,6 +250,7 @@ macro_rules! cluster_state {
             pub silence: crate::node_silence::ClusterSilence,
             /// Failover leases that the servers have revoked.
             pub revocations: Revocations,
+            pub released_pod_cidrs: ReleasedPodCidrs,
             pub schedule_changes: ScheduleChanges,
             pub deleted_job_pods: DeletedJobPods,
             /// Nodes that do not exist but have pods bound to them, with the time when that was
@@ -284,6 +290,7 @@ macro_rules! cluster_state {
                 for delta in &applied.deltas {
                     self.volume_index.observe(delta);
                     self.service_index.observe(delta);
+                    self.released_pod_cidrs.observe(delta);
                     self.schedule_changes.observe(delta, self.last_tick);
                     self.deleted_job_pods.observe(delta, &self.jobs);
                 }

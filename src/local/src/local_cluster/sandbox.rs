@@ -46,10 +46,10 @@ impl Sandbox {
         // Without TLS, any local user could read the Secrets from the store.
         let mut flags = Vec::from(["--sandbox", "--client-tls"].map(String::from));
         // The other nodes must keep their pods although they send no heartbeats.
-        flags.extend(
-            self.has_other_nodes
-                .then(|| "--node-monitor-grace-period=87600h".into()),
-        );
+        if self.has_other_nodes {
+            let periods = ["--node-suspicion-period", "--node-monitor-grace-period"];
+            flags.extend(periods.map(|flag| format!("{flag}=87600h")));
+        }
         let config = self.encryption_provider_config.iter();
         flags.extend(config.map(|file| format!("--encryption-provider-config={}", file.display())));
         flags

@@ -70,6 +70,7 @@ impl TestCluster {
         let settings = Settings {
             // envtest does not write the certificate's CA to disk.
             root_ca_pem: String::from_utf8_lossy(&api.tls.cert_pem).into_owned(),
+            node_suspicion_period: NODE_GRACE_PERIOD,
             node_grace_period: NODE_GRACE_PERIOD,
             node_startup_grace_period: NODE_GRACE_PERIOD,
             network: network.clone(),

@@ -10,6 +10,7 @@ use axum::{Json, Router};
 use k8s_openapi::api::core::v1 as core;
 use kontiki_agents::Caches;
 use kontiki_base::metrics::Format;
+use kontiki_control::suspicion::{self, Suspicion};
 use kontiki_control::{meta, quantity};
 use kontiki_proto::store as pb;
 use kontiki_store::election_report::{Election, merge_observations};
@@ -244,6 +245,13 @@ fn node_status(node: &core::Node) -> Node {
         }
         None => Some("is not ready: it has never reported its status".into()),
     };
+    let is_silent = !matches!(
+        Suspicion::of(node),
+        Suspicion::Cleared | Suspicion::Returning
+    );
+    let suspected = suspicion::condition(node)
+        .filter(|_| is_silent && not_ready.is_none())
+        .map(|condition| format!("is suspected: {}", describe(condition)));
     let is_abnormal = |kind: &str| {
         kind.ends_with("Pressure")
             || [
@@ -260,6 +268,7 @@ fn node_status(node: &core::Node) -> Node {
     Node {
         name: node.metadata.name.clone().unwrap_or_default(),
         ready: not_ready.is_none(),
+        suspected: suspected.is_some(),
         cordoned: node
             .spec
             .as_ref()
@@ -279,6 +288,7 @@ fn node_status(node: &core::Node) -> Node {
             .map(|info| info.kubelet_version.clone())
             .unwrap_or_default(),
         troubles: not_ready
+            .or(suspected)
             .into_iter()
             .chain(
                 abnormal

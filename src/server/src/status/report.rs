@@ -129,6 +129,8 @@ pub fn format_age(then: i64, now: i64) -> String {
 pub struct Node {
     pub name: String,
     pub ready: bool,
+    /// Whether the node is silent but not marked unreachable yet.
+    pub suspected: bool,
     pub cordoned: bool,
     pub address: String,
     pub cpu: String,

@@ -110,7 +110,11 @@ async fn measure(binary: &Path, pods: u32) -> Result<Counts> {
     servers.program = callgrind.command(binary);
     let outcome = async {
         // The node sends no heartbeats.
-        let flags = ["--node-monitor-grace-period=1h".to_owned()];
+        let flags = [
+            "--node-suspicion-period=1h",
+            "--node-monitor-grace-period=1h",
+        ]
+        .map(String::from);
         let kube = servers.start_kontiki(&start, 1, &flags).await?;
         let node = json!({
             "metadata": {"name": NODE},

@@ -33,9 +33,10 @@ pub(super) fn is_daemon_or_mirror_pod(pod: &Pod) -> bool {
 }
 
 /// Returns whether a scheduler has marked a pod unschedulable and is not preempting other pods
-/// for it.
+/// for it. A spare exists only on a suspicion, which does not justify a new machine.
 pub fn needs_scale_up(pod: &Pod) -> bool {
     is_unschedulable(pod)
+        && crate::suspicion::spare_for(pod).is_none()
         && justifies_node(pod)
         && pod
             .status

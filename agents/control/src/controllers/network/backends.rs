@@ -1,16 +1,18 @@
 //! Helpers shared by the Endpoints and EndpointSlice controllers: a Service's backend pods, and
 //! their addresses and ports.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::cluster_state::{ClusterState, OldNew};
 use crate::controllers::controller::Enqueue;
 use crate::meta;
+use crate::suspicion::is_suspected;
 
 /// The label on the Endpoints and EndpointSlices of a headless Service.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -52,6 +54,68 @@ pub(crate) fn selected_pods<'a>(
             .filter(|pod| has_address(pod))
             .collect(),
     )
+}
+
+/// Returns the names of the ready pods that get no traffic because their nodes are suspected.
+///
+/// The suspicion may be wrong, so a pod stays unless a ready pod on another node can answer in its
+/// place: in each of its IP families, and on each of its ports.
+pub(crate) fn bypassed_pods<'a>(
+    service: &Service,
+    pods: &[&'a Arc<Pod>],
+    state: &ClusterState,
+) -> BTreeSet<&'a str> {
+    let spec = service.spec.as_ref();
+    // Such endpoints are used only by their own node.
+    let is_node_local = spec.is_some_and(|s| {
+        s.internal_traffic_policy.as_deref() == Some("Local")
+            && s.type_.as_deref().is_none_or(|type_| type_ == "ClusterIP")
+    });
+    if is_node_local || publishes_not_ready(service) {
+        return BTreeSet::new();
+    }
+    let ready = pods.iter().copied().filter(|pod| meta::is_pod_ready(pod));
+    let (suspected, mut others): (Vec<&'a Arc<Pod>>, Vec<&'a Arc<Pod>>) = ready.partition(|pod| {
+        state
+            .node(meta::node_name(pod))
+            .is_some_and(|n| is_suspected(n))
+    });
+    if suspected.is_empty() {
+        return BTreeSet::new();
+    }
+    others.retain(|pod| {
+        !meta::is_deleting(&pod.metadata) && state.node(meta::node_name(pod)).is_some()
+    });
+    let ports = spec.and_then(|s| s.ports.as_deref()).unwrap_or_default();
+    let served = |pod: &Pod| {
+        let has_ports = ports.iter().map(|port| target_port(pod, port).is_some());
+        let has_families = [false, true].map(|ipv6| address(pod, ipv6).is_some());
+        Vec::from_iter(has_ports.chain(has_families))
+    };
+    let offers: BTreeSet<Vec<bool>> = others.iter().map(|pod| served(pod)).collect();
+    let has_substitute = |pod: &Pod| {
+        let needs = served(pod);
+        let covers = |offer: &Vec<bool>| offer.iter().zip(&needs).all(|(has, need)| has >= need);
+        // No other pod answers to its DNS name.
+        hostname(pod, service).is_none() && offers.iter().any(covers)
+    };
+    suspected
+        .into_iter()
+        // Mutant M120: a Service loses its last endpoints on suspicion.
+        .filter(|pod| kontiki_base::mutant!("M120", has_substitute(pod), true))
+        .map(|pod| meta::name(&pod.metadata))
+        .collect()
+}
+
+/// Enqueues the Services that have a pod on the node.
+pub(crate) fn enqueue_for_node(
+    state: &ClusterState,
+    pair: &OldNew<Node>,
+    enqueue: &mut Enqueue<'_>,
+) {
+    let Some(node) = pair.latest() else { return };
+    let pods = state.pods_on_node(meta::name(&node.metadata));
+    pods.for_each(|pod| enqueue_services_of(state, pod, enqueue));
 }
 
 fn has_address(pod: &Pod) -> bool {
@@ -139,7 +203,7 @@ fn endpoint_fields(pod: &Pod) -> impl PartialEq + use<> {
 }
 
 /// Enqueues the Services that select the pod.
-pub(crate) fn enqueue_services_of(state: &ClusterState, pod: &Pod, enqueue: &mut Enqueue<'_>) {
+fn enqueue_services_of(state: &ClusterState, pod: &Pod, enqueue: &mut Enqueue<'_>) {
     let namespace = meta::namespace(&pod.metadata);
     for service in state
         .service_index

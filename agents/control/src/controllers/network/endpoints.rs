@@ -13,8 +13,8 @@ use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
 use super::backends::{
-    HEADLESS_LABEL, address, enqueue_for_pod, hostname, is_headless, is_leader_election,
-    publishes_not_ready, selected_pods, target_port, target_ref,
+    HEADLESS_LABEL, address, bypassed_pods, enqueue_for_node, enqueue_for_pod, hostname,
+    is_headless, is_leader_election, publishes_not_ready, selected_pods, target_port, target_ref,
 };
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
@@ -22,6 +22,7 @@ use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
 use crate::plan::{Action, PatchType, Plan};
+use crate::suspicion::is_suspected;
 
 const MANAGED_BY_LABEL: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
@@ -53,6 +54,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .latest()
             .into_iter()
             .for_each(|endpoints| enqueue.object(&endpoints.metadata)),
+        Delta::Node(pair) if pair.changed(is_suspected) => enqueue_for_node(state, pair, enqueue),
         Delta::Pod(pair) => enqueue_for_pod(state, pair, enqueue),
         // The namespace's Services may have been observed before the namespace itself, and were
         // skipped then.
@@ -122,7 +124,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     if existing.is_none() && !state.is_namespace_active(meta::namespace(&service.metadata)) {
         return plan;
     }
-    let (subsets, truncated) = build_subsets(service, &pods);
+    let (subsets, truncated) = build_subsets(service, &pods, state);
     let labels = desired_labels(service);
     match existing {
         None => {
@@ -226,7 +228,12 @@ struct AddressGroup {
 
 /// Groups the pods into subsets by their resolved ports. The flag is true if addresses were
 /// truncated.
-fn build_subsets(service: &Service, pods: &[&Arc<Pod>]) -> (Vec<EndpointSubset>, bool) {
+fn build_subsets(
+    service: &Service,
+    pods: &[&Arc<Pod>],
+    state: &ClusterState,
+) -> (Vec<EndpointSubset>, bool) {
+    let bypassed = bypassed_pods(service, pods, state);
     let spec = service.spec.as_ref();
     let ports = spec.and_then(|s| s.ports.as_deref()).unwrap_or_default();
     let ipv6 = spec
@@ -255,7 +262,8 @@ fn build_subsets(service: &Service, pods: &[&Arc<Pod>]) -> (Vec<EndpointSubset>,
             target_ref: Some(target_ref(pod)),
         };
         let group = groups.entry(resolved).or_default();
-        if meta::is_pod_ready(pod) || publishes_not_ready(service) {
+        let is_serving = meta::is_pod_ready(pod) && !bypassed.contains(meta::name(&pod.metadata));
+        if is_serving || publishes_not_ready(service) {
             group.ready.push(address)
         } else {
             group.not_ready.push(address)

@@ -15,8 +15,8 @@ use kontiki_base::env::WallMs;
 use serde_json::json;
 
 use super::backends::{
-    HEADLESS_LABEL, address, enqueue_for_pod, enqueue_services_of, hostname, is_headless,
-    publishes_not_ready, selected_pods, target_port, target_ref,
+    HEADLESS_LABEL, address, bypassed_pods, enqueue_for_node, enqueue_for_pod, hostname,
+    is_headless, publishes_not_ready, selected_pods, target_port, target_ref,
 };
 use super::dns_service;
 use super::slices::{
@@ -31,6 +31,7 @@ use crate::feed::TRIGGER_TIME_ANNOTATION;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
 use crate::plan::{Action, Plan};
+use crate::suspicion::is_suspected;
 
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 /// The default of kube-controller-manager's `--max-endpoints-per-slice`.
@@ -53,10 +54,10 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
         Delta::EndpointSlice(pair) => pair
             .both()
             .for_each(|slice| enqueue_service(slice, enqueue)),
-        Delta::Node(pair) if pair.changed(|node| zone(node).map(str::to_owned)) => {
-            let Some(node) = pair.latest() else { return };
-            let pods = state.pods_on_node(meta::name(&node.metadata));
-            pods.for_each(|pod| enqueue_services_of(state, pod, enqueue));
+        Delta::Node(pair)
+            if pair.changed(|node| (zone(node).map(str::to_owned), is_suspected(node))) =>
+        {
+            enqueue_for_node(state, pair, enqueue)
         }
         Delta::Pod(pair) => enqueue_for_pod(state, pair, enqueue),
         // The namespace's Services may have been observed before the namespace itself, and were
@@ -188,6 +189,7 @@ fn desired_endpoints(
         .as_ref()
         .and_then(|s| s.ports.as_deref())
         .unwrap_or_default();
+    let bypassed = bypassed_pods(service, pods, state);
     let mut groups: BTreeMap<Ports, Vec<Endpoint>> = BTreeMap::new();
     for pod in pods {
         let Some(ip) = address(pod, family == "IPv6") else {
@@ -207,10 +209,11 @@ fn desired_endpoints(
             })
             .collect();
         resolved.sort();
+        let serving = meta::is_pod_ready(pod) && !bypassed.contains(meta::name(&pod.metadata));
         groups
             .entry(resolved)
             .or_default()
-            .push(pod_to_endpoint(service, pod, ip, state));
+            .push(pod_to_endpoint(service, pod, ip, serving, state));
     }
     if groups.is_empty() {
         groups.insert(Ports::new(), Vec::new());
@@ -218,10 +221,15 @@ fn desired_endpoints(
     groups
 }
 
-fn pod_to_endpoint(service: &Service, pod: &Pod, ip: &str, state: &ClusterState) -> Endpoint {
+fn pod_to_endpoint(
+    service: &Service,
+    pod: &Pod,
+    ip: &str,
+    serving: bool,
+    state: &ClusterState,
+) -> Endpoint {
     let node_name = meta::node_name(pod);
     let zone = state.node(node_name).and_then(|node| zone(node));
-    let serving = meta::is_pod_ready(pod);
     let terminating = meta::is_deleting(&pod.metadata);
     Endpoint {
         addresses: vec![ip.to_owned()],

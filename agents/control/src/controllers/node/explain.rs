@@ -1,14 +1,17 @@
-//! Explains to the user what happens to a pod whose node is unreachable or deleted. `kontiki why`
-//! prints these sentences.
+//! Explains to the user what happens to a pod whose node is silent or deleted. `kontiki why` prints
+//! these sentences.
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::env::WallMs;
 
+use super::failover::blocker;
+use super::lifecycle::is_evicting;
 use super::taint_eviction::{EvictionTime, eviction_time};
 use crate::cluster_state::ClusterState;
 use crate::controllers::pod_replacement::{NotReplaceable, Reachability, check_replaceable};
 use crate::failover::{self, ANNOTATION, CONDITION, FailoverLease};
 use crate::meta;
+use crate::suspicion::{self, Suspicion};
 use crate::taint::OUT_OF_SERVICE;
 
 /// Returns sentences that say what has happened, what will happen, and what an administrator can
@@ -18,42 +21,36 @@ pub fn explain_unreachable_node(pod: &Pod, state: &ClusterState, now: WallMs) ->
     if name.is_empty() {
         return Vec::new();
     }
+    let lease = FailoverLease::from_pod(pod);
     let Some(node) = state.node(name) else {
         let seconds = state.settings.missing_node_quarantine.as_secs();
-        return vec![format!(
-            "Node {name} does not exist. The pod will be deleted {seconds} s after the control \
-             plane detects the missing node."
-        )];
+        let outlook = match lease {
+            Some(lease) => explain_failover(pod, lease, state, now),
+            None => vec![format!(
+                "The pod will be deleted {seconds} s after the control plane detects the missing \
+                 node."
+            )],
+        };
+        return [vec![format!("Node {name} does not exist.")], outlook].concat();
     };
     let reachability = Reachability::of_node(node);
     if reachability == Reachability::Reachable {
         return Vec::new();
     }
-    let ready = node
-        .status
-        .iter()
-        .flat_map(|s| s.conditions.iter().flatten())
-        .find(|c| c.type_ == "Ready");
-    let since = ready
-        .and_then(|c| c.last_transition_time.as_ref())
-        .map_or(now.0, meta::millis);
-    let mut lines = vec![format!(
-        "Node {name} has been unreachable for {} s.",
-        (now.0 - since).max(0) / 1_000
-    )];
-    if reachability == Reachability::Unreachable {
-        let not_ready = state
-            .nodes
-            .all()
-            .filter(|node| !meta::is_node_ready(node))
-            .count();
+    if Suspicion::of(node) == Suspicion::Returning {
+        return vec![format!("Node {name} was silent, and has just returned.")];
+    }
+    let mut lines = vec![explain_silence(node, now)];
+    if reachability == Reachability::Silent {
+        let is_silent = |node: &Node| Reachability::of_node(node) != Reachability::Reachable;
         lines.push(format!(
-            "Eviction from the node has not started: {not_ready} of {} nodes are not ready. Node \
-             evictions are rate-limited, and paused while most nodes appear to be down.",
+            "Failover from the node has not started: {} of {} nodes are silent. Failover and \
+             eviction are rate-limited, and paused while most nodes appear to be down.",
+            state.nodes.all().filter(|node| is_silent(node)).count(),
             state.nodes.len()
         ));
-    } else if let Some(lease) = FailoverLease::from_pod(pod) {
-        lines.push(explain_failover(pod, lease, now));
+    } else if let Some(lease) = lease {
+        lines.extend(explain_failover(pod, lease, state, now));
     } else if let Err(reason) = check_replaceable(pod, state) {
         lines.extend(explain_not_replaceable(
             pod,
@@ -62,8 +59,8 @@ pub fn explain_unreachable_node(pod: &Pod, state: &ClusterState, now: WallMs) ->
         ));
     } else {
         lines.push(
-            "The pod's controller starts a replacement without waiting. If the node comes \
-                    back, one of the two pods is deleted."
+            "The pod's controller starts a spare without waiting. If the node comes back, the \
+             spare is deleted."
                 .into(),
         );
         lines.push(explain_eviction(pod, node, state, now));
@@ -71,19 +68,65 @@ pub fn explain_unreachable_node(pod: &Pod, state: &ClusterState, now: WallMs) ->
     lines
 }
 
-fn explain_failover(pod: &Pod, lease: FailoverLease, now: WallMs) -> String {
+fn explain_silence(node: &Node, now: WallMs) -> String {
+    let name = meta::name(&node.metadata);
+    let mut conditions = node.status.iter().flat_map(|s| &s.conditions).flatten();
+    let unknown = conditions.find(|c| c.type_ == "Ready" && c.status == "Unknown");
+    let since = unknown
+        .or(suspicion::condition(node))
+        .and_then(|c| c.last_transition_time.as_ref())
+        .map_or(now.0, meta::millis);
+    let seconds = (now.0 - since).max(0) / 1_000;
+    match unknown {
+        Some(_) => format!("Node {name} has been unreachable for {seconds} s."),
+        None => format!(
+            "Node {name} has been suspected for {seconds} s: it sends no heartbeats, but is not \
+             marked unreachable yet."
+        ),
+    }
+}
+
+fn explain_failover(
+    pod: &Pod,
+    lease: FailoverLease,
+    state: &ClusterState,
+    now: WallMs,
+) -> Vec<String> {
+    let stop = format!(
+        "The node stops the pod {} s after it last reached a server.",
+        lease.duration.as_secs()
+    );
+    if let Some(cause) = blocker(pod, state) {
+        return vec![
+            format!(
+                "{stop} But the node could still write to the pod's volumes, so the pod waits."
+            ),
+            format!("It cannot be fenced because {cause}"),
+            advise_to_stop_waiting(pod, state.node(meta::node_name(pod)).is_some()),
+        ];
+    }
     let revoked = meta::pod_condition(pod, CONDITION)
         .filter(|_| !lease.held)
         .and_then(|c| c.last_transition_time.as_ref());
     let waited = revoked.map_or(0, |at| {
         u64::try_from((now.0 - meta::millis(at)) / 1_000).unwrap_or(0)
     });
-    format!(
-        "The node stops the pod {} s after it last reached a server. The control plane waits for \
-         that, and will delete the pod in about {} s.",
-        lease.duration.as_secs(),
+    vec![format!(
+        "{stop} The control plane waits for that, and will delete the pod in about {} s.",
         lease.fencing_delay().as_secs().saturating_sub(waited)
-    )
+    )]
+}
+
+fn advise_to_stop_waiting(pod: &Pod, node_exists: bool) -> String {
+    let command = if node_exists {
+        let node = meta::node_name(pod);
+        format!("kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute")
+    } else {
+        let namespace = meta::namespace(&pod.metadata);
+        let name = meta::name(&pod.metadata);
+        format!("kubectl delete pod {name} --namespace {namespace} --force")
+    };
+    format!("If you are sure that the machine is powered off, run this to stop waiting: {command}")
 }
 
 fn explain_not_replaceable(pod: &Pod, reason: &NotReplaceable, eviction: String) -> [String; 4] {
@@ -92,25 +135,20 @@ fn explain_not_replaceable(pod: &Pod, reason: &NotReplaceable, eviction: String)
             "To make such pods fail over automatically, add the annotation \
             {ANNOTATION}: \"30\" to their pod template."
         ),
-        Ok(Some(_)) => "The node has not taken the pod's failover lease: it became unreachable \
-            before it could, or its agent is too old."
-            .into(),
+        Ok(Some(_)) => {
+            "The node has not taken the pod's failover lease: it became silent before it \
+            could."
+                .into()
+        }
         Err(error) => format!("The {error}."),
     };
-    let taint_command = format!(
-        "kubectl taint node {} {OUT_OF_SERVICE}=nodeshutdown:NoExecute",
-        meta::node_name(pod)
-    );
     [
         format!(
             "The pod may still be running on the node, and no replacement is started because \
              {reason}."
         ),
         eviction,
-        format!(
-            "If you are sure that the machine is powered off, run this to stop waiting: \
-             {taint_command}"
-        ),
+        advise_to_stop_waiting(pod, true),
         advice,
     ]
 }
@@ -119,6 +157,9 @@ fn explain_eviction(pod: &Pod, node: &Node, state: &ClusterState, now: WallMs) -
     match eviction_time(pod, node, state, now) {
         _ if meta::is_deleting(&pod.metadata) => "The pod is being deleted, and stays Terminating \
             until the node confirms that it has stopped."
+            .into(),
+        EvictionTime::Never if !is_evicting(node) => "The pod's toleration starts when the node \
+            is marked unreachable and tainted."
             .into(),
         EvictionTime::Never => "The pod's toleration has no time limit, so the pod stays until \
             the node comes back."

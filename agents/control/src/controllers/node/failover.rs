@@ -1,5 +1,6 @@
 //! The control plane's side of [fenced failover](crate::failover): revokes the lease of a pod on a
-//! lost node, waits until the node must have stopped the pod, and force-deletes it.
+//! silent or deleted node, waits until the node must have stopped the pod, and force-deletes it if
+//! the node can be [kept from writing to its volumes](fencing).
 //!
 //! The pod's volumes are then detached and its controller replaces it, as after any deletion.
 
@@ -14,12 +15,13 @@ use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::controllers::pod_replacement::Reachability;
 use crate::controllers::pods::{conditions_with, force_delete, status_patch};
-use crate::failover::{self, FAILED_OVER, FailoverLease};
+use crate::controllers::storage::fencing::{self, Unfenced};
+use crate::failover::{self, FAILED_OVER, FINALIZER, FailoverLease};
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::{Action, EventType, Plan};
+use crate::{finalizers, meta};
 
-/// `min_interval` limits the write rate when a node that is considered lost keeps taking its lease
+/// `min_interval` limits the write rate when a suspected node keeps taking its lease
 /// back.
 pub const CONTROLLER: Controller = Controller {
     name: "failover-controller",
@@ -34,6 +36,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
         Delta::Pod(pair) => {
             let is_relevant = |pod: &Pod| {
                 FailoverLease::from_pod(pod).is_some()
+                    || finalizers::contains(&pod.metadata, FINALIZER)
                     || (failover::requested_duration(pod).is_err()
                         && pair.changed(failover::requested_duration))
             };
@@ -43,26 +46,43 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 .for_each(|pod| enqueue.object(&pod.metadata));
         }
         Delta::Node(pair) if pair.changed(Reachability::of_node) => {
-            let pods = pair
-                .new
-                .iter()
-                .flat_map(|node| state.pods_on_node(meta::name(&node.metadata)));
-            pods.filter(|pod| FailoverLease::from_pod(pod).is_some())
-                .for_each(|pod| enqueue.object(&pod.metadata));
+            if let Some(node) = &pair.new {
+                enqueue_leased_pods(state, meta::name(&node.metadata), enqueue);
+            }
         }
-        Delta::Tick { .. } => state
-            .revocations
-            .pods()
-            .for_each(|pod| enqueue.key(pod.clone())),
+        Delta::Tick { missing_nodes } => {
+            for node in missing_nodes {
+                enqueue_leased_pods(state, node, enqueue);
+            }
+            let revoked = state.revocations.pods();
+            revoked.for_each(|pod| enqueue.key(pod.clone()));
+        }
         _ => {}
     }
+}
+
+fn enqueue_leased_pods(state: &ClusterState, node: &str, enqueue: &mut Enqueue<'_>) {
+    let pods = state.pods_on_node(node);
+    pods.filter(|pod| FailoverLease::from_pod(pod).is_some())
+        .for_each(|pod| enqueue.object(&pod.metadata));
+}
+
+/// Returns why the pod stays on its node even after its lease has expired. A forced deletion is a
+/// person's word that the node is off.
+pub(super) fn blocker(pod: &Pod, state: &ClusterState) -> Option<Unfenced> {
+    let is_force_deleted = pod.metadata.deletion_grace_period_seconds == Some(0);
+    fencing::check_pod(pod, state)
+        .err()
+        .filter(|_| !is_force_deleted)
 }
 
 fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
     state
         .pods
         .matching(|pod| pod.has_finalizer_or_extra_condition)
-        .filter(|pod| FailoverLease::from_pod(pod).is_some())
+        .filter(|pod| {
+            FailoverLease::from_pod(pod).is_some() || finalizers::contains(&pod.metadata, FINALIZER)
+        })
         .for_each(|pod| enqueue.object(&pod.metadata));
 }
 
@@ -71,7 +91,27 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let Some(pod) = input.state.pods.get(input.key) else {
         return plan;
     };
-    let Some(lease) = FailoverLease::from_pod(pod) else {
+    let lease = FailoverLease::from_pod(pod);
+    let may_run = lease.is_some() && !meta::is_terminal(pod);
+    let has_finalizer = finalizers::contains(&pod.metadata, FINALIZER);
+    if has_finalizer && !may_run {
+        plan.push(finalizers::remove(
+            Kind::Pod,
+            &pod.metadata,
+            FINALIZER,
+            Vec::new(),
+        ));
+        return plan;
+    }
+    if !has_finalizer && may_run && !meta::is_deleting(&pod.metadata) {
+        plan.push(finalizers::add(Kind::Pod, &pod.metadata, FINALIZER));
+        if let Some(cause) = blocker(pod, input.state) {
+            let message = format!("The pod will not fail over by itself: {cause}");
+            plan.push(warning_event(pod, "VolumeNotFenced", message));
+        }
+        return plan;
+    }
+    let Some(lease) = lease else {
         plan.actions.extend(
             failover::requested_duration(pod)
                 .err()
@@ -86,12 +126,13 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         return plan;
     }
     // A terminal pod is only a record, and stays until it is deleted.
-    if Reachability::of_pod(pod, input.state) != Reachability::Lost
+    if Reachability::of_pod(pod, input.state) != Reachability::FailingOver
         || (meta::is_terminal(pod) && !meta::is_deleting(&pod.metadata))
     {
         return plan;
     }
     let node = meta::node_name(pod);
+    let blocker = blocker(pod, input.state);
     if lease.held {
         plan.push(status_patch(
             pod,
@@ -99,20 +140,26 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                 "conditions": FailoverLease { held: false, ..lease }.pod_conditions(pod, input.now),
             }),
         ));
-        let message = format!(
-            "Node {node} is lost and the pod's failover lease is revoked. Unless the node comes \
-             back, the pod will be deleted in {} s",
-            lease.fencing_delay().as_secs()
-        );
+        let outlook = match blocker {
+            Some(cause) => format!("The pod waits for the node, because {cause}"),
+            None => format!(
+                "Unless the node comes back, the pod will be deleted in {} s",
+                lease.fencing_delay().as_secs()
+            ),
+        };
+        let message =
+            format!("Node {node} is silent and the pod's failover lease is revoked. {outlook}");
         plan.push(warning_event(pod, "LeaseRevoked", message));
     // Mutant M40: fails the pod over before its lease has expired.
-    } else if mutant!(
-        "M40",
-        input.state.revocations.age(input.key) >= lease.fencing_delay(),
-        true
-    ) {
+    } else if blocker.is_none()
+        && mutant!(
+            "M40",
+            input.state.revocations.age(input.key) >= lease.fencing_delay(),
+            true
+        )
+    {
         let message = format!(
-            "Node {node} is lost and the pod's failover lease of {} s has expired",
+            "Node {node} is silent and the pod's failover lease of {} s has expired",
             lease.duration.as_secs()
         );
         let conditions = conditions_with(pod, "DisruptionTarget", FAILED_OVER, &message, input.now);

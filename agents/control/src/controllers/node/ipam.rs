@@ -55,12 +55,20 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         return Plan::empty();
     }
     let assigned: Vec<IpNet> = nodes.all().flat_map(|node| pod_cidrs(node)).collect();
+    let released = Vec::from_iter(input.state.released_pod_cidrs.iter());
+    let avoided = [&assigned[..], &released[..]].concat();
     let mut free: Vec<_> = network
         .cluster_cidrs
         .iter()
         .map(|&cidr| {
             let mask = network.node_mask(IpFamily::of_cidr(cidr));
-            Blocks { cidr, mask }.free(&assigned)
+            let blocks = Blocks { cidr, mask };
+            // The machine of a deleted Node may still run pods, so its CIDR is reused last.
+            let overlaps = |a: &IpNet, b: &IpNet| a.contains(b) || b.contains(a);
+            let reusable = blocks.free(&assigned);
+            let released = &released;
+            let reusable = reusable.filter(move |net| released.iter().any(|r| overlaps(r, net)));
+            blocks.free(&avoided).chain(reusable)
         })
         .collect();
     let mut plan = Plan {
@@ -215,6 +223,21 @@ mod tests {
         assert_eq!(
             planned_allocations(&state),
             ["b 10.244.0.0/24", "CIDRNotAvailable"]
+        );
+    }
+
+    #[test]
+    fn ipam_reuses_the_cidr_of_a_deleted_node_last() {
+        let mut state = ClusterState::default();
+        state.settings.network.cluster_cidrs = vec!["10.244.0.0/23".parse().unwrap()];
+        add_node(&mut state, "a", Some("10.244.0.0/24"));
+        let key = ObjectKey::new("", "a");
+        state.apply(Kind::Node, Change::Remove(&key)).unwrap();
+        add_node(&mut state, "b", None);
+        add_node(&mut state, "c", None);
+        assert_eq!(
+            planned_allocations(&state),
+            ["b 10.244.1.0/24", "c 10.244.0.0/24"]
         );
     }
 

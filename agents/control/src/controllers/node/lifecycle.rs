@@ -6,7 +6,7 @@
 //! none do while all nodes appear to be down.
 //!
 //! A leader that [hears from no node](crate::node_silence) may itself be at fault. It marks the
-//! nodes, but leaves their pods alone.
+//! nodes and their pods, as upstream does, but evicts none.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -77,8 +77,36 @@ pub fn zone_state(ready: usize, not_ready: usize) -> ZoneState {
 pub struct Zone {
     pub ready: usize,
     pub not_ready: usize,
-    /// When each of the zone's NoExecute taints was added, in milliseconds since the Unix epoch.
-    eviction_times_ms: Vec<i64>,
+    /// When each of the nodes that the rate limit has let through began its eviction or failover,
+    /// in milliseconds since the Unix epoch.
+    pub(super) start_times_ms: Vec<i64>,
+}
+
+impl Zone {
+    pub(super) fn count(&mut self, node: &Node, is_ready: bool) {
+        if !is_excluded(node) {
+            self.ready += usize::from(is_ready);
+            self.not_ready += usize::from(!is_ready);
+        }
+    }
+
+    /// Returns whether the rate limit lets one more node through now, and if so counts that node.
+    pub(super) fn try_start(&mut self, now: WallMs, plan: &mut Plan) -> bool {
+        let size = self.ready + self.not_ready;
+        let period = match zone_state(self.ready, self.not_ready) {
+            ZoneState::PartialDisruption if size <= LARGE_ZONE_THRESHOLD => return false,
+            ZoneState::PartialDisruption => SECONDARY_EVICTION_PERIOD,
+            ZoneState::Normal | ZoneState::FullDisruption => EVICTION_PERIOD,
+        };
+        let period_ms = i64::try_from(period.as_millis()).unwrap_or(i64::MAX);
+        let starts = self.start_times_ms.iter();
+        if starts.filter(|t| now.0 - **t < period_ms).count() >= (size / 10).max(1) {
+            plan.requeue_after(Duration::from_secs(1));
+            return false;
+        }
+        self.start_times_ms.push(now.0);
+        true
+    }
 }
 
 /// Returns whether the node has sent no heartbeat for longer than its grace period.
@@ -86,16 +114,32 @@ fn is_unresponsive(state: &ClusterState, node: &Node) -> bool {
     let Some(liveness) = state.liveness.get(meta::name(&node.metadata)) else {
         return false;
     };
-    let may_still_return = |silence| state.silence.may_still_return(silence);
-    if state.node_silence(node).is_some_and(may_still_return) {
-        return false;
-    }
     let never_reported = liveness.heartbeat_age_ms.is_none()
         && meta::node_condition_status(node, "Ready").is_empty();
     let grace = if never_reported {
         state.settings.node_startup_grace_period
     } else {
-        state.grace_period(node)
+        // Mutant M119: a node is marked unreachable as soon as it is suspected.
+        mutant!(
+            "M119",
+            state.grace_period(node),
+            state.suspicion_period(node)
+        )
+    };
+    is_silent_for(state, node, grace)
+}
+
+/// Returns whether the node's silence says little about the node: no node is heard, or none was
+/// until recently.
+pub(super) fn leader_may_be_at_fault(state: &ClusterState, node: &Node) -> bool {
+    let may_still_return = |silence| state.silence.may_still_return(silence);
+    state.silence.is_total() || state.node_silence(node).is_some_and(may_still_return)
+}
+
+/// Returns whether the leader has listened for longer than `grace` without hearing the node.
+pub(super) fn is_silent_for(state: &ClusterState, node: &Node, grace: Duration) -> bool {
+    let Some(liveness) = state.liveness.get(meta::name(&node.metadata)) else {
+        return false;
     };
     let is_new = |created| {
         let age_ms = state.last_tick.0.abs_diff(meta::millis(created));
@@ -203,7 +247,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             continue;
         }
         let is_unknown = meta::node_condition_status(node, "Ready") == "Unknown";
-        let is_lost = unresponsive && !input.state.silence.is_total();
+        let is_lost = unresponsive && !leader_may_be_at_fault(input.state, node);
         if is_unknown && !is_lost {
             // No object changes when the doubt ends, so nothing else would enqueue this key.
             plan.requeue_after(Duration::from_secs(1));
@@ -221,14 +265,14 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                 &mut plan,
             );
         }
-        if is_unknown && is_lost {
+        if (is_unknown && unresponsive) || has_just_reported_not_ready(node) {
             unreachable.push(node);
         }
     }
     // Nodes come first, so that in a large outage none stays schedulable while the pods of others
     // are updated.
     for node in unreachable {
-        if plan.actions.len() < MAX_ACTIONS_PER_PLAN {
+        if plan.actions.len() < MAX_ACTIONS_PER_PLAN || has_just_reported_not_ready(node) {
             mark_pods_not_ready(input.state, node, input.now, &mut plan);
         }
     }
@@ -247,6 +291,13 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     } else {
         plan
     }
+}
+
+/// Returns whether the node reports `Ready=False` and is not tainted for it yet. As upstream, its
+/// pods are marked not ready once: a node that knows better sets them back.
+fn has_just_reported_not_ready(node: &Node) -> bool {
+    let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
+    meta::node_condition_status(node, "Ready") == "False" && !taints.any(|t| t.key == NOT_READY)
 }
 
 /// Returns the values that the node's deprecated labels lack. Old manifests still select by them.
@@ -289,15 +340,11 @@ enum EvictionHold {
 /// removed. A node for which a new grace period is still running keeps its taint: otherwise every
 /// election would restart the `tolerationSeconds` of its pods.
 fn eviction_hold(state: &ClusterState, node: &Node) -> EvictionHold {
-    let is_lost = is_unresponsive(state, node) && !state.silence.is_total();
+    let is_lost = is_unresponsive(state, node) && !leader_may_be_at_fault(state, node);
     if is_lost || meta::node_condition_status(node, "Ready") != "Unknown" {
         return EvictionHold::None;
     }
-    let age = state
-        .liveness
-        .get(meta::name(&node.metadata))
-        .and_then(|liveness| liveness.heartbeat_age_ms);
-    if age.is_some_and(|age| u128::from(age) <= state.grace_period(node).as_millis()) {
+    if state.has_heartbeat_within(node, state.grace_period(node)) {
         EvictionHold::All
     } else {
         EvictionHold::New
@@ -337,21 +384,18 @@ pub fn summarize_zones(state: &ClusterState) -> BTreeMap<String, Zone> {
     let mut zones: BTreeMap<_, Zone> = BTreeMap::new();
     for node in state.nodes.all() {
         let zone = zones.entry(zone_of(node)).or_default();
-        if !is_excluded(node) {
-            // An unresponsive node counts as not ready immediately, even before its conditions are
-            // updated.
-            if meta::is_node_ready(node) && !is_unresponsive(state, node) {
-                zone.ready += 1
-            } else {
-                zone.not_ready += 1
-            }
-        }
+        // An unresponsive node counts as not ready immediately, even before its conditions are
+        // updated.
+        zone.count(
+            node,
+            meta::is_node_ready(node) && !is_unresponsive(state, node),
+        );
         let taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
         let eviction_times = taints
             .filter(|t| is_eviction_taint(t))
             .filter_map(|t| t.time_added.as_ref())
             .map(meta::millis);
-        zone.eviction_times_ms.extend(eviction_times);
+        zone.start_times_ms.extend(eviction_times);
     }
     zones
 }
@@ -454,8 +498,7 @@ fn sync_taints(node: &Node, zone: &mut Zone, hold: EvictionHold, now: WallMs, pl
     if let Some(key) = not_ready_key {
         desired.push((key, "NoSchedule"));
         if hold != EvictionHold::All
-            && (is_evicting(node)
-                || (hold == EvictionHold::None && try_start_eviction(zone, now, plan)))
+            && (is_evicting(node) || (hold == EvictionHold::None && zone.try_start(now, plan)))
         {
             desired.push((key, "NoExecute"));
         }
@@ -515,30 +558,7 @@ fn sync_taints(node: &Node, zone: &mut Zone, hold: EvictionHold, now: WallMs, pl
     });
 }
 
-/// Returns whether the zone's rate limit allows one more node to be tainted NoExecute now, and if
-/// so counts that node.
-fn try_start_eviction(zone: &mut Zone, now: WallMs, plan: &mut Plan) -> bool {
-    let size = zone.ready + zone.not_ready;
-    let period = match zone_state(zone.ready, zone.not_ready) {
-        ZoneState::PartialDisruption if size <= LARGE_ZONE_THRESHOLD => return false,
-        ZoneState::PartialDisruption => SECONDARY_EVICTION_PERIOD,
-        ZoneState::Normal | ZoneState::FullDisruption => EVICTION_PERIOD,
-    };
-    let period_ms = i64::try_from(period.as_millis()).unwrap_or(i64::MAX);
-    let recent = zone
-        .eviction_times_ms
-        .iter()
-        .filter(|t| now.0 - **t < period_ms)
-        .count();
-    if recent >= (size / 10).max(1) {
-        plan.requeue_after(Duration::from_secs(1));
-        return false;
-    }
-    zone.eviction_times_ms.push(now.0);
-    true
-}
-
-/// Sets `Ready` to False on the pods of an unreachable node, because their readiness is no longer
+/// Sets `Ready` to False on the pods of a node that is not ready, because their readiness is no longer
 /// known.
 fn mark_pods_not_ready(state: &ClusterState, node: &Node, now: WallMs, plan: &mut Plan) {
     for pod in state.pods.ready_on_node(meta::name(&node.metadata)) {
@@ -616,7 +636,7 @@ mod tests {
             heartbeat_age_ms: None,
             since_leader_ms: 3_600_000,
         };
-        for (now, expected) in [(1_000, false), (30_000, true)] {
+        for (now, expected) in [(1_000, false), (60_000, true)] {
             state.tick(WallMs(now), [("n".to_owned(), silent)].into());
             assert_eq!(is_unresponsive(&state, &node), expected);
         }

@@ -7,6 +7,7 @@ pub mod failover;
 pub mod ipam;
 pub mod lifecycle;
 pub mod pod_gc;
+pub mod suspicion;
 pub mod taint_eviction;
 
 use super::controller::Controller;
@@ -17,5 +18,6 @@ pub const CONTROLLERS: &[&Controller] = &[
     &ipam::CONTROLLER,
     &lifecycle::CONTROLLER,
     &pod_gc::CONTROLLER,
+    &suspicion::CONTROLLER,
     &taint_eviction::CONTROLLER,
 ];

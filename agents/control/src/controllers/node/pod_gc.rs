@@ -17,9 +17,11 @@ use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::controllers::pod_replacement::Reachability;
 use crate::controllers::pods::{conditions_with, force_delete, status_patch};
+use crate::failover::FailoverLease;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, Plan, Precondition};
+use crate::suspicion::is_suspected;
 use crate::taint::is_out_of_service;
 
 const MAX_PODS_PER_PLAN: usize = 200;
@@ -137,7 +139,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         Some(node) if is_removal_overdue(pod, node) => plan.push(force_delete(pod, Vec::new())),
         Some(node) => {
             if is_out_of_service(node)
-                && !meta::is_node_ready(node)
+                && (!meta::is_node_ready(node) || is_suspected(node))
                 && meta::is_deleting(&pod.metadata)
             {
                 mark_failed(pod, "PodGC: node is out of service", input, &mut plan);
@@ -162,12 +164,30 @@ fn gc_orphaned(pod: &Pod, node_name: &str, input: &Input<'_>, plan: &mut Plan) {
             u64::try_from(remaining_ms).unwrap_or(0),
         ));
     }
-    mark_failed(pod, "PodGC: node no longer exists", input, plan);
     let node_absent = Precondition::Absent {
         kind: Kind::Node,
         key: ObjectKey::new("", node_name),
         uid: Uid::default(),
     };
+    // The machine may still run the pod. Either its agent or the end of the lease terminates it.
+    if FailoverLease::from_pod(pod).is_some() && !meta::is_terminal(pod) {
+        if !meta::is_deleting(&pod.metadata) {
+            // A grace period of 0 would count as a person's word that the machine is off.
+            let spec = pod.spec.as_ref();
+            let seconds = spec.and_then(|spec| spec.termination_grace_period_seconds);
+            plan.push(Action::Delete {
+                kind: Kind::Pod,
+                key: meta::key(&pod.metadata),
+                uid: meta::uid(&pod.metadata),
+                expected_revision: None,
+                grace_period_seconds: (seconds == Some(0)).then_some(1),
+                propagation: None,
+                preconditions: vec![node_absent],
+            });
+        }
+        return;
+    }
+    mark_failed(pod, "PodGC: node no longer exists", input, plan);
     if let Some(Action::Patch { preconditions, .. }) = plan.actions.last_mut() {
         preconditions.push(node_absent.clone());
     }

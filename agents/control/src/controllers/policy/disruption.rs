@@ -4,7 +4,7 @@
 //! The API server decrements `disruptionsAllowed` for each eviction. If a PDB has changed since it
 //! was read, the status update fails and the status is recomputed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use crate::kind::Kind;
 use crate::meta::{self, Labels};
 use crate::plan::{Action, EventType, PatchType, Plan, Precondition};
 use crate::selector;
+use crate::suspicion::replica_name;
 
 /// How long a pod in `status.disruptedPods` counts as evicted. If it has not been deleted by then,
 /// it counts as healthy again.
@@ -130,6 +131,7 @@ fn pdb_fields(pod: &Pod) -> impl PartialEq + use<> {
         meta::controller_uid(&pod.metadata),
         meta::is_pod_ready(pod),
         meta::is_deleting(&pod.metadata),
+        replica_name(pod).to_owned(),
     )
 }
 
@@ -392,8 +394,10 @@ fn compute_status(
         .filter(|pod| {
             kontiki_base::mutant!("M76", !is_disrupted(pod), true) && meta::is_pod_ready(pod)
         })
-        .count();
-    let healthy = i32::try_from(healthy).unwrap_or(i32::MAX);
+        // A spare is deleted if its pod's node returns, so the two count as one.
+        .map(|pod| replica_name(pod))
+        .collect::<BTreeSet<_>>();
+    let healthy = i32::try_from(healthy.len()).unwrap_or(i32::MAX);
     // A PDB that expects no pods allows no disruptions, because the first pods may appear before
     // they are counted.
     let allowed = if counts.expected > 0 {

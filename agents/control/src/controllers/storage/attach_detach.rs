@@ -18,7 +18,7 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
-use super::pod_pvcs;
+use super::{fencing, pod_pvcs};
 use crate::attachment::{
     DETACH_REQUESTED_ANNOTATION, MANAGED_ATTACH_ANNOTATION, UPSTREAM_NAMES_ANNOTATION,
     attachment_name, kubelet_attachment_name, unique_volume_name,
@@ -34,7 +34,8 @@ use crate::pv_helpers::{
     claim_ref, claim_ref_key, csi_source, is_bound, is_reserved_for, patch_if_unchanged,
     volume_name,
 };
-use crate::taint::OUT_OF_SERVICE;
+use crate::suspicion::is_suspected;
+use crate::taint::is_out_of_service;
 
 /// Reconciles volumes, identified by driver and handle, because several PVs can refer to the same
 /// volume.
@@ -60,7 +61,7 @@ const ATTACH_TIMEOUT_MS: i64 = 120_000;
 /// runs the driver's earlier version needs it to mount the volume.
 const UNREQUIRED_ATTACHMENT_MIN_AGE_MS: i64 = 60_000;
 
-/// How long a node that is not ready may hold a volume that no pod needs.
+/// How long a node that is deleted or not ready may hold a volume that no pod needs.
 const FORCE_DETACH_TIMEOUT_MS: i64 = 360_000;
 
 /// VolumeAttachment annotation: every pod that uses the volume has a failover lease. The node stops
@@ -96,13 +97,6 @@ pub fn is_in_use(node: &Node, source: &CSIPersistentVolumeSource) -> bool {
 
 fn is_fenced(pod: &Pod) -> bool {
     FailoverLease::from_pod(pod).is_some()
-}
-
-fn is_out_of_service(node: &Node) -> bool {
-    node.spec
-        .iter()
-        .flat_map(|s| s.taints.iter().flatten())
-        .any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
 /// Returns whether this controller or upstream's created the attachment, judging by its name. Other
@@ -288,6 +282,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                     volumes_in_use(node).to_vec(),
                     listed_volumes(node).to_vec(),
                     meta::is_node_ready(node),
+                    is_suspected(node),
                     is_out_of_service(node),
                     meta::annotation(&node.metadata, MANAGED_ATTACH_ANNOTATION).is_some(),
                 )
@@ -303,7 +298,9 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                     .for_each(|pod| enqueue_pod_volumes(state, pod, enqueue));
             }
         }
-        Delta::CSIDriver(pair) if pair.changed(|driver| driver.spec.attach_required) => {
+        Delta::CSIDriver(pair)
+            if pair.changed(|d| (d.spec.attach_required, d.metadata.annotations.clone())) =>
+        {
             enqueue_all(state, enqueue)
         }
         // A pod may be assigned to a node before its PVCs are bound.
@@ -561,8 +558,19 @@ fn attach_failure(
 fn detach(input: &Input<'_>, pv_name: &str, attachment: &VolumeAttachment, plan: &mut Plan) {
     let source = csi_source_of_pv(input.state, pv_name);
     let node = input.state.node(&attachment.spec.node_name);
-    let Some((node, source)) = node.filter(|node| !is_out_of_service(node)).zip(source) else {
+    let Some(source) = source.filter(|_| !node.is_some_and(|node| is_out_of_service(node))) else {
         return plan.push(delete_attachment(attachment));
+    };
+    let pv = input.state.pvs.get(&ObjectKey::new("", pv_name));
+    let is_fenced = meta::annotation(&attachment.metadata, FENCED_ANNOTATION).is_some()
+        && pv.is_some_and(|pv| fencing::check_pv(pv, input.state).is_ok());
+    let Some(node) = node else {
+        // The machine of a deleted Node may still have the volume mounted.
+        return if is_fenced {
+            plan.push(delete_attachment(attachment))
+        } else {
+            detach_after_timeout(attachment, input.now, plan)
+        };
     };
     if !is_in_use(node, source) {
         // A kubelet may begin to mount a volume for as long as it is listed.
@@ -575,10 +583,10 @@ fn detach(input: &Input<'_>, pv_name: &str, attachment: &VolumeAttachment, plan:
             plan.push(verify_unchanged(node));
             plan.push(delete_attachment(attachment));
         }
+    } else if is_fenced && (is_suspected(node) || !meta::is_node_ready(node)) {
+        plan.push(delete_attachment(attachment));
     } else if meta::is_node_ready(node) {
         annotate(attachment, &[(DETACH_REQUESTED_ANNOTATION, None)], plan);
-    } else if meta::annotation(&attachment.metadata, FENCED_ANNOTATION).is_some() {
-        plan.push(delete_attachment(attachment));
     } else {
         detach_after_timeout(attachment, input.now, plan);
     }

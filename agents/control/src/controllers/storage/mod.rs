@@ -18,6 +18,7 @@ pub mod attach_detach;
 pub mod binder;
 pub mod ephemeral;
 pub mod expansion;
+pub mod fencing;
 pub mod matching;
 pub mod pod_pvcs;
 pub mod provision;

@@ -7,6 +7,7 @@ pub mod job;
 mod replicas;
 pub mod replicaset;
 pub mod replicationcontroller;
+mod spares;
 pub mod statefulset;
 pub mod ttl_after_finished;
 

@@ -12,16 +12,18 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use serde_json::Value;
 
+use super::spares::{self, Replica};
 use crate::cluster_state::{ClusterState, OldNew};
 use crate::controllers::controller::Enqueue;
 use crate::controllers::controller_ref::{self, Claimant};
 use crate::controllers::input::{FAILED_CREATE, FAILED_DELETE, Input, PlanFailure};
-use crate::controllers::pod_replacement::{Reachability, check_replaceable};
+use crate::controllers::pod_replacement::Reachability;
 use crate::controllers::pods::deletion_order;
 use crate::controllers::template::{self, PodNameGenerator};
 use crate::failover::FailoverLease;
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, Plan};
+use crate::suspicion::{SPARE_ANNOTATION, is_suspected};
 use crate::{meta, selector};
 
 /// Maximum number of pods that one plan creates or deletes.
@@ -57,15 +59,23 @@ pub(super) fn reconcile(
         .filter(|p| meta::is_deleting(&p.metadata) && !meta::is_terminal(p))
         .count();
     let desired = usize::try_from(desired_replicas(rs)).unwrap_or(0);
-    let classified = ClassifiedPods::classify(&pods, desired, input.state);
+    let active = Vec::from_iter(pods.iter().copied().filter(|pod| meta::is_active(pod)));
+    let replicas = spares::group(&active, &mut plan);
+    // Such a pod must not run twice, so it is replaced only when it has terminated.
+    let awaiting_lease = pods
+        .iter()
+        .filter(|pod| meta::is_deleting(&pod.metadata) && !meta::is_terminal(pod))
+        .filter(|pod| FailoverLease::from_pod(pod).is_some())
+        .count();
+    let missing = desired.saturating_sub(replicas.len() + awaiting_lease);
     let pod_actions = if meta::is_deleting(&rs.metadata) {
         Vec::new()
     } else {
-        manage_replicas(owner, &classified, desired, input)
+        manage_replicas(owner, &replicas, missing, input, &mut plan)
     };
     let mut status = calculate_status(
         rs,
-        &classified.active,
+        &Vec::from_iter(replicas.iter().map(Replica::representative)),
         terminating,
         desired,
         input.failure,
@@ -105,30 +115,23 @@ pub fn desired_replicas(rs: &ReplicaSet) -> i32 {
     rs.spec.replicas.unwrap_or(1).max(0)
 }
 
-/// Enqueues the owners of this kind that have pods on a node whose [`Reachability`] has changed.
+/// Enqueues the ReplicaSets that have pods on a node whose [`Reachability`] has changed.
 pub(super) fn enqueue_owners_on_node(
-    kind: Kind,
     pair: &OldNew<Node>,
     state: &ClusterState,
     enqueue: &mut Enqueue<'_>,
 ) {
-    let Some(node) = pair
+    if let Some(node) = pair
         .latest()
         .filter(|_| pair.changed(Reachability::of_node))
-    else {
-        return;
-    };
-    enqueue_owners(
-        kind,
-        state.pods_on_node(meta::name(&node.metadata)),
-        enqueue,
-    );
+    {
+        enqueue_owners(state.pods_on_node(meta::name(&node.metadata)), enqueue);
+    }
 }
 
-/// Enqueues the owners of this kind that have a pod with this PVC on an unreachable node. The
-/// PVC's access modes decide whether that pod is replaced.
+/// Enqueues the ReplicaSets that have a pod with this PVC on a silent node. The PVC's access modes
+/// decide whether that pod gets a spare.
 pub(super) fn enqueue_owners_with_pvc(
-    kind: Kind,
     pair: &OldNew<PersistentVolumeClaim>,
     state: &ClusterState,
     enqueue: &mut Enqueue<'_>,
@@ -142,126 +145,89 @@ pub(super) fn enqueue_owners_with_pvc(
         .pods(&meta::key(&pvc.metadata))
         .filter_map(|key| state.pods.get(key))
         .filter(|pod| Reachability::of_pod(pod, state) != Reachability::Reachable);
-    enqueue_owners(kind, pods, enqueue);
+    enqueue_owners(pods, enqueue);
 }
 
-fn enqueue_owners<'a>(
-    kind: Kind,
+/// Enqueues the ReplicaSets of the pods.
+pub(super) fn enqueue_owners<'a>(
     pods: impl Iterator<Item = &'a Arc<Pod>>,
     enqueue: &mut Enqueue<'_>,
 ) {
     for pod in pods {
-        if let Some(owner) =
-            meta::controller_of(&pod.metadata).filter(|owner| owner.kind == kind.name())
-        {
+        let owner = meta::controller_of(&pod.metadata);
+        if let Some(owner) = owner.filter(|owner| owner.kind == Kind::ReplicaSet.name()) {
             enqueue.key(ObjectKey::new(meta::namespace(&pod.metadata), &owner.name));
         }
     }
 }
 
-/// An owner's pods, grouped by whether they count as replicas.
-#[derive(Default)]
-struct ClassifiedPods<'a> {
-    /// Pods that count as replicas.
-    active: Vec<&'a Arc<Pod>>,
-    /// Pods on unreachable nodes that other pods replace. They may still be serving, so they are
-    /// kept for as long as their tolerations allow.
-    replaced: Vec<&'a Arc<Pod>>,
-    /// The number of deleted pods on unreachable nodes whose failover lease still lets them run.
-    /// They must not be replaced yet.
-    awaiting_lease: usize,
-}
-
-impl<'a> ClassifiedPods<'a> {
-    fn classify(pods: &[&'a Arc<Pod>], desired: usize, state: &ClusterState) -> Self {
-        let mut classified = Self::default();
-        let mut unreachable = Vec::new();
-        for &pod in pods.iter().filter(|pod| !meta::is_terminal(pod)) {
-            let reachability = Reachability::of_pod(pod, state);
-            if meta::is_deleting(&pod.metadata) {
-                classified.awaiting_lease += usize::from(
-                    reachability != Reachability::Reachable
-                        && FailoverLease::from_pod(pod).is_some(),
-                );
-            } else if reachability == Reachability::Reachable
-                || check_replaceable(pod, state).is_err()
-            {
-                classified.active.push(pod);
-            } else if reachability == Reachability::Lost {
-                classified.replaced.push(pod);
-            } else {
-                unreachable.push(pod);
-            }
-        }
-        // A node that is unreachable but not yet lost is no reason to start a replacement, nor to
-        // delete one.
-        classified.replaced.extend(
-            unreachable.split_off(
-                desired
-                    .saturating_sub(classified.active.len())
-                    .min(unreachable.len()),
-            ),
-        );
-        classified.active.extend(unreachable);
-        classified
-    }
-}
-
 fn manage_replicas(
     owner: ReplicaOwner<'_>,
-    classified: &ClassifiedPods<'_>,
-    desired: usize,
+    replicas: &[Replica<'_>],
+    missing: usize,
     input: &Input<'_>,
+    plan: &mut Plan,
 ) -> Vec<Action> {
-    let mut actions = Vec::new();
-    // An owner never has more than twice its desired number of pods, and has none if that number is
-    // zero.
-    // Mutant M75: a replica on an unreachable node is deleted when it is replaced.
-    for (pods, limit) in [
-        (&classified.active, desired),
-        (
-            &classified.replaced,
-            kontiki_base::mutant!("M75", desired, 0),
-        ),
-    ] {
-        actions.extend(delete_pods(
-            owner,
-            pods,
-            pods.len().saturating_sub(limit).min(BURST_REPLICAS),
-            input,
-        ));
+    let state = input.state;
+    let desired = usize::try_from(desired_replicas(owner.replica_set)).unwrap_or(0);
+    let excess = replicas.len().saturating_sub(desired);
+    let mut ranked = Vec::from_iter(replicas);
+    if excess > 0 {
+        let pods_per_node = related_pods_per_node(owner.replica_set, state);
+        ranked.sort_by(|a, b| {
+            deletion_order(
+                a.representative(),
+                b.representative(),
+                &pods_per_node,
+                input.now,
+            )
+        });
     }
-    actions.extend(create_pods(
-        owner,
-        desired
-            .saturating_sub(classified.active.len() + classified.awaiting_lease)
-            .min(BURST_REPLICAS),
-        input.state,
-    ));
+    let (removed, kept) = ranked.split_at(excess);
+    let mut deleted = Vec::from_iter(removed.iter().flat_map(|replica| replica.pods()));
+    for replica in kept {
+        deleted.extend(replica.surplus(state, input.now, plan));
+    }
+    let deleted = deleted.into_iter().take(BURST_REPLICAS);
+    let mut actions = Vec::from_iter(deleted.flat_map(|pod| delete_pod(owner, pod)));
+    let spares = kept.iter().filter_map(|replica| replica.needs_spare(state));
+    let new_pods = std::iter::repeat_n(None, missing).chain(spares.map(Some));
+    let new_pods = Vec::from_iter(new_pods.take(BURST_REPLICAS));
+    actions.extend(create_pods(owner, &new_pods, state));
     actions
 }
 
-fn create_pods(owner: ReplicaOwner<'_>, count: usize, state: &ClusterState) -> Vec<Action> {
+/// Creates a pod for each entry of `spare_for`: a spare if the entry names a pod, or else a replica.
+fn create_pods(
+    owner: ReplicaOwner<'_>,
+    spare_for: &[Option<&str>],
+    state: &ClusterState,
+) -> Vec<Action> {
     let rs = owner.replica_set;
     let Some(template) = rs.spec.template.as_ref() else {
         return Vec::new();
     };
-    if count == 0 || !state.is_namespace_active(meta::namespace(&rs.metadata)) {
+    if spare_for.is_empty() || !state.is_namespace_active(meta::namespace(&rs.metadata)) {
         return Vec::new();
     }
-    let count = template::burst_size(template, count);
+    let count = template::burst_size(template, spare_for.len());
     let mut actions = Vec::with_capacity(count * 2);
     let mut names = PodNameGenerator::new(&rs.metadata, state);
     let base = format!("{}-", meta::name(&rs.metadata));
-    for _ in 0..count {
+    for original in spare_for.iter().take(count) {
         let pod_name = names.next(&base);
         let message = format!("Created pod: {pod_name}");
-        let object = meta::to_json(&template::pod_from_template(
-            template,
-            owner.kind,
-            &rs.metadata,
-            &pod_name,
-        ));
+        let mut pod = template::pod_from_template(template, owner.kind, &rs.metadata, &pod_name);
+        let annotations = &mut pod.metadata.annotations;
+        match original {
+            Some(name) => {
+                let annotations = annotations.get_or_insert_default();
+                annotations.insert(SPARE_ANNOTATION.into(), (*name).into());
+            }
+            // The template may be the copy of a spare.
+            None => _ = annotations.as_mut().map(|a| a.remove(SPARE_ANNOTATION)),
+        }
+        let object = meta::to_json(&pod);
         actions.push(Action::Create {
             kind: Kind::Pod,
             object,
@@ -272,40 +238,25 @@ fn create_pods(owner: ReplicaOwner<'_>, count: usize, state: &ClusterState) -> V
     actions
 }
 
-fn delete_pods(
-    owner: ReplicaOwner<'_>,
-    active: &[&Arc<Pod>],
-    count: usize,
-    input: &Input<'_>,
-) -> Vec<Action> {
-    if count == 0 {
-        return Vec::new();
-    }
-    let pods_per_node = related_pods_per_node(owner.replica_set, input.state);
-    let mut ranked: Vec<&Arc<Pod>> = active.to_vec();
-    ranked.sort_by(|a, b| deletion_order(a, b, &pods_per_node, input.now));
-    let mut actions = Vec::with_capacity(count * 2);
-    for pod in &ranked[..count.min(ranked.len())] {
-        actions.push(Action::Delete {
-            kind: Kind::Pod,
-            key: meta::key(&pod.metadata),
-            uid: meta::uid(&pod.metadata),
-            expected_revision: None,
-            grace_period_seconds: None,
-            propagation: None,
-            preconditions: Vec::new(),
-        });
-        actions.push(event(
-            owner,
-            EventType::Normal,
-            "SuccessfulDelete",
-            format!("Deleted pod: {}", meta::name(&pod.metadata)),
-        ));
-    }
-    actions
+fn delete_pod(owner: ReplicaOwner<'_>, pod: &Pod) -> [Action; 2] {
+    let message = format!("Deleted pod: {}", meta::name(&pod.metadata));
+    let delete = Action::Delete {
+        kind: Kind::Pod,
+        key: meta::key(&pod.metadata),
+        uid: meta::uid(&pod.metadata),
+        expected_revision: None,
+        grace_period_seconds: None,
+        propagation: None,
+        preconditions: Vec::new(),
+    };
+    [
+        delete,
+        event(owner, EventType::Normal, "SuccessfulDelete", message),
+    ]
 }
 
-/// Counts the active pods on each node, over all ReplicaSets of the same Deployment.
+/// Counts the active pods on each node, over all ReplicaSets of the same Deployment. A suspected node
+/// gets the highest count, so that a scale-down keeps the pods that are known to work.
 fn related_pods_per_node(rs: &ReplicaSet, state: &ClusterState) -> BTreeMap<String, usize> {
     let mut related_uids: Vec<_> = match meta::controller_uid(&rs.metadata) {
         Some(deployment_uid) => state
@@ -319,13 +270,18 @@ fn related_pods_per_node(rs: &ReplicaSet, state: &ClusterState) -> BTreeMap<Stri
     if !related_uids.contains(&own_uid) {
         related_uids.push(own_uid);
     }
-    let mut counts = BTreeMap::new();
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for pod in related_uids
         .iter()
         .flat_map(|uid| state.pods.owned_by(uid))
         .filter(|p| meta::is_active(p))
     {
         *counts.entry(meta::node_name(pod).to_owned()).or_default() += 1;
+    }
+    for (node, count) in &mut counts {
+        if state.node(node).is_some_and(|node| is_suspected(node)) {
+            *count = usize::MAX;
+        }
     }
     counts
 }

@@ -52,7 +52,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 .in_namespace(meta::name(&ns.metadata))
                 .for_each(|rs| enqueue.object(&rs.metadata));
         }
-        // The strategy decides whether a pod on a lost node is replaced.
+        // The strategy decides whether a pod on a silent node gets a spare.
         Delta::Deployment(pair) if pair.changed(|d| d.spec.strategy.clone()) => {
             let Some(deployment) = pair.latest() else {
                 return;
@@ -64,10 +64,14 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 .for_each(|rs| enqueue.object(&rs.metadata));
         }
         Delta::PersistentVolumeClaim(pair) => {
-            replicas::enqueue_owners_with_pvc(Kind::ReplicaSet, pair, state, enqueue)
+            replicas::enqueue_owners_with_pvc(pair, state, enqueue)
         }
-        Delta::Node(pair) => {
-            replicas::enqueue_owners_on_node(Kind::ReplicaSet, pair, state, enqueue)
+        Delta::Node(pair) => replicas::enqueue_owners_on_node(pair, state, enqueue),
+        Delta::Tick { missing_nodes } => {
+            let pods = missing_nodes
+                .iter()
+                .flat_map(|node| state.pods_on_node(node));
+            replicas::enqueue_owners(pods, enqueue)
         }
         Delta::ResourceQuota(pair) => {
             let lacks_replicas = |rs: &&Arc<ReplicaSet>| {

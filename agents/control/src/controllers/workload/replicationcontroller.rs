@@ -57,12 +57,6 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 .in_namespace(meta::name(&ns.metadata))
                 .for_each(|rc| enqueue.object(&rc.metadata));
         }
-        Delta::PersistentVolumeClaim(pair) => {
-            replicas::enqueue_owners_with_pvc(Kind::ReplicationController, pair, state, enqueue)
-        }
-        Delta::Node(pair) => {
-            replicas::enqueue_owners_on_node(Kind::ReplicationController, pair, state, enqueue)
-        }
         Delta::ResourceQuota(pair) => {
             let controllers = usage::namespace_with_freed_quota(pair)
                 .into_iter()

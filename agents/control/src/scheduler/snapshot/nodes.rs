@@ -40,6 +40,7 @@ pub struct NodeInfo {
     pub(in crate::scheduler) id: Id,
     /// Changes with the node's labels and taints. It is never 0, and no two nodes share a value.
     pub(in crate::scheduler) generation: u64,
+    /// Whether the node is cordoned or suspected.
     pub(in crate::scheduler) is_cordoned: bool,
     pub(in crate::scheduler) utilization: Utilization,
     /// The node's pods, sorted by namespace and name.
@@ -192,7 +193,8 @@ impl NodeTable {
             self.last_generation += 1;
             info.generation = self.last_generation;
         }
-        info.is_cordoned = node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true);
+        info.is_cordoned = node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true)
+            || crate::suspicion::is_suspected(&node);
         info.set_allocatable(allocatable(&node));
         info.node = Some(node);
     }

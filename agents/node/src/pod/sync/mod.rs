@@ -142,6 +142,8 @@ pub(crate) struct SyncLoop {
     pods: BTreeMap<String, PodEntry>,
     /// Whether a relist has succeeded. Until then, no pod can be assumed absent from the runtime.
     has_relisted: bool,
+    /// Whether the last relist failed, so that the state of the containers is unknown.
+    is_runtime_down: bool,
     /// Whether the full set of pods has been received from the API. Until then, no API pod is
     /// treated as an orphan.
     has_all_api_pods: bool,
@@ -174,6 +176,7 @@ impl SyncLoop {
             inputs,
             pods: BTreeMap::new(),
             has_relisted: false,
+            is_runtime_down: false,
             has_all_api_pods: false,
             relist_in_flight: false,
             next_relist_ms: 0,
@@ -449,6 +452,7 @@ impl SyncLoop {
         for e in self.pods.values_mut() {
             e.dirty |= e.devices.has_changed(&e.pod, &self.ctx.devices, time);
         }
+        self.is_runtime_down = result.0.is_none();
         let Some(runtime_pods) = result.0 else { return };
         self.has_relisted = true;
         let empty = Fingerprint::new();

@@ -48,6 +48,10 @@ impl SyncLoop {
         // Mutant M69: the node reports that a deleted pod has finished while its containers still
         // run.
         let finished = is_deleted(&entry.pod) && mutant!("M69", entry.state.cleaned_up, true);
+        // The servers have marked the pod not ready, and the agent does not know better.
+        if self.is_runtime_down && entry.status_diverged_since_ms.is_some() {
+            entry.status_diverged_since_ms = Some(now);
+        }
         let is_overwritten = entry
             .status_diverged_since_ms
             .is_some_and(|since| now - since >= STATUS_RESEND_DELAY_MS);

@@ -1,7 +1,7 @@
 // Builds the page's elements. Strings become text nodes: data from the cluster is never parsed as HTML.
 "use strict";
 
-const BAD = /^(down|NotReady|Pending|Failed|Invalid|Vacuous|Warning|Evicted|OOMKilled|\S*(Err|BackOff)\S*)$/;
+const BAD = /^(down|NotReady|Suspected|Pending|Failed|Invalid|Vacuous|Warning|Evicted|OOMKilled|\S*(Err|BackOff)\S*)$/;
 const $ = id => document.getElementById(id);
 
 function el(tag, properties, ...children) {

@@ -29,10 +29,10 @@ function membersView({ now, members }) {
 async function nodesView({ nodes }) {
   // Only the leader has the usage.
   const usage = view.hasLeader ? await usageOf("nodes").catch(() => new Map()) : new Map();
-  const row = ({ name, ready, cordoned, address, cpu, memory, version }) => {
+  const row = ({ name, ready, suspected, cordoned, address, cpu, memory, version }) => {
     const link = el("button", { onclick: () => showObject(view.kinds.get("nodes"), "", name) }, name);
     const used = [cpu, memory].map((allocatable, i) => `${usage.get(`/${name}`)?.[i] ?? "?"} of ${allocatable}`);
-    return [link, !ready ? "NotReady" : cordoned ? "Cordoned" : "Ready", address, ...used, version];
+    return [link, !ready ? "NotReady" : suspected ? "Suspected" : cordoned ? "Cordoned" : "Ready", address, ...used, version];
   };
   return [
     heading("Nodes", `${nodes.filter(node => node.ready).length} of ${nodes.length} ready`),

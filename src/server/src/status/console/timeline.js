@@ -8,7 +8,8 @@ const FAILURE_TAINTS = { "node.kubernetes.io/unreachable": "unreachable", "node.
 let timeline = {};
 
 function failureOf(node) {
-  return (node?.spec.taints ?? []).map(taint => FAILURE_TAINTS[taint.key]).find(Boolean);
+  const isSuspected = node?.status?.conditions?.some(({ type, status }) => type === "kontiki.dev/Suspected" && status !== "False");
+  return (node?.spec.taints ?? []).map(taint => FAILURE_TAINTS[taint.key]).find(Boolean) ?? (isSuspected ? "suspected" : undefined);
 }
 
 function nodeEntry(change) {

@@ -17,6 +17,7 @@ use crate::load_balancer::SUBNETS_ANNOTATION;
 use crate::load_balancer::assignment::{self, Assignment};
 use crate::meta;
 use crate::plan::Plan;
+use crate::suspicion::is_suspected;
 use crate::taint::TO_BE_DELETED_TAINT;
 
 /// A node whose agent can hold addresses.
@@ -25,6 +26,7 @@ pub(super) struct Eligible {
     subnets: Vec<IpNet>,
     /// Whether it is ready, and not about to be deleted.
     is_available: bool,
+    is_suspected: bool,
     is_behind_nat: bool,
 }
 
@@ -36,6 +38,7 @@ pub(super) fn eligibility(node: &Node) -> Option<Eligible> {
     (!is_excluded(node)).then(|| Eligible {
         subnets: subnets.collect(),
         is_available: meta::is_node_ready(node) && !is_leaving,
+        is_suspected: is_suspected(node),
         is_behind_nat: meta::is_behind_nat(node),
     })
 }
@@ -141,8 +144,12 @@ impl<'a> Nodes<'a> {
         };
         let can_hold = |name: &str| on_link(name).is_some_and(|node| node.is_available);
         let preferred = self.nodes_with_endpoints(shared, can_hold, plan);
-        let qualifies =
+        let can_serve =
             |name: &str| can_hold(name) && (preferred.is_empty() || preferred.contains(name));
+        let is_trusted = |name: &str| on_link(name).is_some_and(|node| !node.is_suspected);
+        // A suspected node may well be alive, so it is better than one that cannot serve.
+        let has_trusted = (self.eligible.keys()).any(|name| can_serve(name) && is_trusted(name));
+        let qualifies = |name: &str| can_serve(name) && (is_trusted(name) || !has_trusted);
         let current = shared
             .current_holder()
             .filter(|name| on_link(name).is_some());

@@ -55,7 +55,13 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 })
         }
         Delta::Node(pair) => {
-            let inputs = |node: &Node| (node_addresses(node), meta::is_behind_nat(node));
+            let inputs = |node: &Node| {
+                (
+                    node_addresses(node),
+                    meta::is_behind_nat(node),
+                    crate::suspicion::is_suspected(node),
+                )
+            };
             (pair.changed(inputs) || pair.changed(holders::eligibility))
                 && state
                     .services

@@ -18,6 +18,7 @@ use crate::meta;
 use crate::plan::Plan;
 use crate::proxy::Protocol;
 use crate::proxy::reserved::cluster_port;
+use crate::suspicion::is_suspected;
 
 /// Maximum number of node addresses per Service and IP family. The object must stay small, and
 /// clients try only a few.
@@ -84,7 +85,11 @@ fn serving_addresses(
 ) -> Vec<IpAddr> {
     let all: BTreeSet<IpAddr> = nodes.values().flatten().copied().collect();
     if !has_local_traffic_policy(service) {
-        return Vec::from_iter(all);
+        let is_trusted = |name: &str| state.node(name).is_some_and(|node| !is_suspected(node));
+        let trusted = nodes.iter().filter(|(name, _)| is_trusted(name));
+        let trusted = BTreeSet::from_iter(trusted.flat_map(|(_, ips)| ips).copied());
+        // The suspicion may be wrong, so it never takes the last addresses.
+        return Vec::from_iter(if trusted.is_empty() { all } else { trusted });
     }
     let key = meta::key(&service.metadata);
     let with_endpoint: BTreeSet<IpAddr> = slices_of(state, &key)

@@ -10,6 +10,7 @@ use kontiki_machinery::hash::fnv64;
 use super::call::StringMap;
 use crate::cluster_state::ClusterState;
 use crate::meta;
+use crate::suspicion::is_suspected;
 
 /// Returns the CSIDriver's controller-nodes annotation. The built-in sidecars serve only drivers
 /// that have it.
@@ -47,7 +48,7 @@ pub(super) fn node_topology(state: &ClusterState, node: &Node, driver: &str) -> 
 }
 
 /// Returns the ready nodes on which the driver is registered. The order depends on the volume and
-/// is stable when other nodes join or leave (rendezvous hashing).
+/// is stable when other nodes join or leave (rendezvous hashing). Suspected nodes come last.
 pub(super) fn driver_nodes<'a>(
     state: &'a ClusterState,
     driver: &str,
@@ -59,7 +60,8 @@ pub(super) fn driver_nodes<'a>(
             && node_registration(state, meta::name(&node.metadata), driver).is_some()
     });
     nodes.sort_by_cached_key(|node| {
-        fnv64(format!("{}/{pv_name}", meta::name(&node.metadata)).as_bytes())
+        let hash = fnv64(format!("{}/{pv_name}", meta::name(&node.metadata)).as_bytes());
+        (is_suspected(node), hash)
     });
     nodes
 }

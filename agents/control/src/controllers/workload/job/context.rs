@@ -6,6 +6,7 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 
 pub(super) use crate::cluster_state::job_pods::{TRACKING_FINALIZER, is_tracked, pod_finish_time};
+use crate::failover::FailoverLease;
 use crate::meta;
 
 /// The value of `spec.managedBy` that selects this controller.
@@ -44,6 +45,10 @@ impl<'a> JobContext<'a> {
     pub(super) fn replaces_only_failed_pods(&self) -> bool {
         self.spec.pod_replacement_policy.as_deref() == Some("Failed")
             || self.spec.pod_failure_policy.is_some()
+            || self
+                .pods
+                .iter()
+                .any(|pod| FailoverLease::from_pod(pod).is_some())
     }
 
     /// Returns the pods that have neither terminated nor been deleted.

@@ -1,0 +1,133 @@
+//! The node suspicion controller: maintains the [`Suspicion`] of each node from its heartbeats.
+//!
+//! It uses one key for the whole cluster. Failover starts at the rate at which the node lifecycle
+//! controller starts evictions: many silent nodes point to a fault of the servers or the network,
+//! which a spare for each of their pods would make worse.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use kontiki_base::env::WallMs;
+use serde_json::json;
+
+use super::lifecycle::{Zone, is_silent_for, leader_may_be_at_fault, zone_of};
+use crate::cluster_state::{ClusterState, Delta};
+use crate::controllers::controller::{Controller, Enqueue};
+use crate::controllers::input::Input;
+use crate::kind::Kind;
+use crate::meta;
+use crate::plan::{Action, EventType, PatchType, Plan};
+use crate::suspicion::{self, CONDITION, Suspicion};
+
+/// How long a node that returns has to correct the status of its pods, which may have stopped,
+/// before they get traffic again.
+const RETURN_DELAY_MS: u64 = 2_000;
+const MAX_ACTIONS_PER_PLAN: usize = 200;
+
+pub const CONTROLLER: Controller = Controller {
+    name: "node-suspicion-controller",
+    reconcile,
+    on_change,
+    enqueue_all,
+    min_interval: Duration::ZERO,
+};
+
+fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
+    let is_outdated = |node: &Node| desired(state, node, state.last_tick) != Suspicion::of(node);
+    if matches!(delta, Delta::Tick { .. }) && state.nodes.all().any(|node| is_outdated(node)) {
+        enqueue.singleton();
+    }
+}
+
+/// The next tick enqueues the key if there is work.
+fn enqueue_all(_: &ClusterState, _: &mut Enqueue<'_>) {}
+
+fn is_silent(state: &ClusterState, node: &Node) -> bool {
+    let has_reported = !meta::node_condition_status(node, "Ready").is_empty();
+    has_reported && is_silent_for(state, node, state.suspicion_period(node))
+}
+
+/// Returns the state that the node should have if the rate limit allows it.
+fn desired(state: &ClusterState, node: &Node, now: WallMs) -> Suspicion {
+    let current = Suspicion::of(node);
+    if is_silent(state, node) {
+        return match current {
+            _ if !leader_may_be_at_fault(state, node) => Suspicion::FailingOver,
+            Suspicion::Cleared | Suspicion::AllSilent => Suspicion::AllSilent,
+            _ => Suspicion::Waiting,
+        };
+    }
+    // A node that a new leader has not heard yet keeps its state.
+    let is_heard = state.has_heartbeat_within(node, state.suspicion_period(node) / 2);
+    let is_recent = |at: i64| now.0.abs_diff(at) < RETURN_DELAY_MS;
+    match current {
+        _ if !is_heard => current,
+        Suspicion::Waiting | Suspicion::FailingOver => Suspicion::Returning,
+        Suspicion::Returning if suspicion::changed_at_ms(node).is_some_and(is_recent) => current,
+        _ => Suspicion::Cleared,
+    }
+}
+
+/// Reconciles all nodes.
+pub fn reconcile(input: &Input<'_>) -> Plan {
+    let state = input.state;
+    let mut plan = Plan::empty();
+    let mut zones: BTreeMap<String, Zone> = BTreeMap::new();
+    for node in state.nodes.all() {
+        let zone = zones.entry(zone_of(node)).or_default();
+        zone.count(node, meta::is_node_ready(node) && !is_silent(state, node));
+        if Suspicion::of(node) == Suspicion::FailingOver {
+            zone.start_times_ms.extend(suspicion::changed_at_ms(node));
+        }
+    }
+    for node in state.nodes.all() {
+        if plan.actions.len() >= MAX_ACTIONS_PER_PLAN {
+            plan.requeue_after(Duration::from_millis(100));
+            break;
+        }
+        let current = Suspicion::of(node);
+        let mut next = desired(state, node, input.now);
+        if next != current && next == Suspicion::FailingOver {
+            let zone = zones.entry(zone_of(node)).or_default();
+            if !zone.try_start(input.now, &mut plan) {
+                next = Suspicion::Waiting;
+            }
+        }
+        if next != current {
+            plan.independent = true;
+            set_state(node, next, input.now, &mut plan);
+        }
+    }
+    plan
+}
+
+fn set_state(node: &Node, next: Suspicion, now: WallMs, plan: &mut Plan) {
+    let condition = next.to_condition(node, now);
+    let is_newly_suspected = condition.status == "True" && !suspicion::is_suspected(node);
+    let current = node.status.iter().flat_map(|s| &s.conditions).flatten();
+    // Scripts read `Ready` as the last condition.
+    let others = current.filter(|c| c.type_ != CONDITION);
+    let conditions = Vec::from_iter(std::iter::once(&condition).chain(others));
+    plan.push(Action::Patch {
+        kind: Kind::Node,
+        key: meta::key(&node.metadata),
+        patch_type: PatchType::Merge,
+        patch: json!({
+            "metadata": meta::optimistic_lock(&node.metadata),
+            "status": { "conditions": conditions },
+        }),
+        subresource: "status",
+        preconditions: Vec::new(),
+    });
+    if is_newly_suspected {
+        let name = meta::name(&node.metadata);
+        plan.push(Action::event(
+            Kind::Node,
+            &node.metadata,
+            EventType::Warning,
+            "NodeSuspected",
+            format!("Node {name} sends no heartbeats; traffic and new pods go to other nodes"),
+        ));
+    }
+}
