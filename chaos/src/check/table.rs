@@ -135,7 +135,7 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "K8",
         predicate: "accurate endpoints: a ready endpoint refers to a pod that ran within the last \
-                    2 s, or 8 s if its node went down",
+                    2 s, or 8 s if its node went down and another pod can serve",
         evaluator: Evaluator::History(kube::endpoints::check),
     },
     Check {
@@ -171,9 +171,9 @@ pub const CHECKS: &[Check] = &[
     },
     Check {
         name: "K14",
-        predicate: "node lifecycle: a node is marked unreachable only if a fault blocked its \
-                    heartbeats for the grace period, never because one server or all servers \
-                    failed; no pod is evicted before its toleration expires",
+        predicate: "node lifecycle: a node is suspected only if a fault blocked its heartbeats, \
+                    never because one server or all servers failed; no pod is evicted before its \
+                    toleration expires",
         evaluator: Evaluator::History(kube::node_lifecycle::check),
     },
     Check {
@@ -212,7 +212,7 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "K20",
         predicate: "no stale routes: no node routes to an address at which no container has run \
-                    for 2 s, or 10 s if another node failed",
+                    for 2 s, or 10 s if another node failed and another pod can serve",
         evaluator: Evaluator::History(kube::dataplane::check_stale_routes),
     },
     Check {
@@ -301,6 +301,13 @@ pub const CHECKS: &[Check] = &[
         predicate: "load balancer addresses: at the end of the run, every LoadBalancer Service has \
                     its own address from the ranges, on a ready node that can serve it",
         evaluator: Evaluator::History(kube::load_balancer::check),
+    },
+    Check {
+        name: "K35",
+        predicate: "no harm on suspicion: for upstream's 50 s, a silent node and its pods stay \
+                    Ready, and Services keep their last endpoints; a pod is not deleted in favor \
+                    of its spare",
+        evaluator: Evaluator::History(kube::harmless::check),
     },
     Check {
         name: "autoscale",

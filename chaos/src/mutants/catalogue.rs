@@ -137,7 +137,7 @@ catalogue! {
     "M72" "agents/control/src/controllers/node/lifecycle.rs" "a new leader gives nodes no grace period", "liveness state kept in memory" => "K14";
     "M73" "agents/control/src/controllers/node/taint_eviction.rs" "a pod is evicted before its toleration expires", "Kubernetes semantics" => "K14";
     "M74" "agents/node/src/pod/fencing.rs" "a partitioned node keeps running a leased pod", "failover without fencing" => "K3" | "K17" | "K5" | "K27";
-    "M75" "agents/control/src/controllers/workload/replicas.rs" "a replica on an unreachable node is deleted when it is replaced", "Kubernetes semantics" => "K6";
+    "M75" "agents/control/src/controllers/workload/spares.rs" "a pod on a suspected node is deleted when it gets a spare", "acting on a wrong signal" => "K35";
     "M76" "agents/control/src/controllers/policy/disruption.rs" "a PDB counts pods that are being evicted as healthy", "disruption budgets" => "K7";
     "M77" "apiserver/src/verbs/quota.rs" "a quota is checked but not charged", "check-then-act race" => "K16";
     "M78" "agents/control/src/controllers/policy/quota.rs" "unscheduled pods do not count against quota", "Kubernetes semantics" => "K16";
@@ -182,6 +182,8 @@ catalogue! {
     "M116" "store/src/snapshot/scheduled/owner.rs" "a member without a quorum saves its stale state as the newest snapshot", "a stale read" => "restore", Scenario "backups";
     "M117" "store/src/snapshot/changes/clock.rs" "the seconds before a member has compared its clock cannot be restored", "a discarded sample" => "restore", Scenario "backups";
     "M118" "agents/src/informer/handlers.rs" "changes do not queue the keys of the Deployment controller", "a missing event handler" => "resync";
+    "M119" "agents/control/src/controllers/node/lifecycle.rs" "a node is marked unreachable as soon as it is suspected", "acting on a wrong signal" => "K35";
+    "M120" "agents/control/src/controllers/network/backends.rs" "a Service loses its last endpoints on suspicion", "acting on a wrong signal" => "K35" | "K21";
 }
 
 #[cfg(test)]

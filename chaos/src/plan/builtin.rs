@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::entries::{one_shot_entry, partition, periodic_entry};
 use super::fault::{Direction, Fault, Plane, Port, Shape};
 use super::{
-    Budget, Deployment, DurationRange, Entry, HumanDuration, KvLoad, Mode, Plan, Target, Topology,
-    When, Workload, matrix, soak, tenants,
+    Budget, Deployment, DurationRange, Entry, HumanDuration, KvLoad, Mode, Plan, Runtime, Target,
+    Topology, When, Workload, matrix, soak, tenants,
 };
 use crate::catalogue::{self, MACHINE_FAULTS, TargetKind};
 
@@ -89,6 +89,15 @@ pub const SCENARIOS: &[(&str, &str)] = &[
         "node-death",
         "freeze a node for 35 s and measure how long a Deployment and a fenced StatefulSet take \
          to recover",
+    ),
+    (
+        "false-alarms",
+        "freeze nodes and kill their agents for 1 s to 10 minutes; until upstream would act, their \
+         pods and Services must come to no harm",
+    ),
+    (
+        "false-alarms-cri",
+        "the same with real containers, and with nodes that are cut off only from the servers",
     ),
     (
         "long-running",
@@ -221,6 +230,13 @@ pub fn plan(name: &str) -> Option<Plan> {
         "full-load" => configure_full_load(&mut plan),
         "black-friday" => configure_black_friday(&mut plan),
         "years" => configure_years(&mut plan),
+        "false-alarms" => configure_false_alarms(&mut plan, Fault::AgentCrash {}),
+        "false-alarms-cri" => {
+            let isolate = partition(Shape::Isolate, Direction::Both, Plane::Clients);
+            configure_false_alarms(&mut plan, isolate);
+            plan.topology.runtime = Some(Runtime::Cri);
+            plan.workload.services = true;
+        }
         "long-running" => configure_long_running(&mut plan),
         "node-death" => {
             let mut freeze = periodic_entry(
@@ -278,6 +294,24 @@ pub fn plan(name: &str) -> Option<Plan> {
         }
     }
     Some(plan)
+}
+
+/// Silences one node at a time, for durations on both sides of the suspicion period, of a failover
+/// lease, of the grace period and of the default toleration.
+fn configure_false_alarms(plan: &mut Plan, other: Fault) {
+    let mut at = 10;
+    for secs in [1, 5, 8, 15, 30, 45, 70, 600] {
+        for fault in [Fault::NodeFreeze {}, other.clone()] {
+            let entry = one_shot_entry(fault, Target::AnyNode, at, DurationRange::secs(secs));
+            plan.schedule.push(entry);
+            at += secs + 20;
+        }
+    }
+    (plan.duration, plan.topology.nodes) = (HumanDuration::secs(at), 3);
+    plan.expect.coverage.faults = 16;
+    (plan.expect.coverage.writes, plan.expect.coverage.reads) = (10, 10);
+    (plan.workload.kv.clients, plan.workload.kv.rate) = (1, 1);
+    plan.workload.failover = true;
 }
 
 /// Breaks the tunnels of the nodes at either end, and in the middle.

@@ -205,6 +205,10 @@ const SLOW_CHECKS: &[Step] = &[
         OPTIMIZED,
         "kontiki chaos sim --plan node-death --from 1 --seeds 3 --out target",
     ]),
+    step("sim-false-alarms", &[
+        OPTIMIZED,
+        "kontiki chaos sim --plan false-alarms --from 1 --seeds 3 --out target",
+    ]),
     step("sim-black-friday", &[OPTIMIZED, "kontiki chaos replay 0 --plan black-friday"]),
     step("sim-long-running", &[OPTIMIZED, "kontiki chaos replay 0 --plan long-running"]),
     // With a target directory of its own, so that target/release/kontiki never has mutants.

@@ -2,7 +2,7 @@
 //! without a selector are not checked.
 //!
 //! - K20: a node routes no connection to an address at which no container has run for 2 s, or for
-//!   10 s if another node has a fault.
+//!   10 s if another node has a fault. The last endpoints of a Service may then stay for 55 s.
 //! - K21: a node has an endpoint for every Service that has had a ready pod for 2 s. Under any
 //!   fault, a node never drops the last endpoint of a Service that always had one.
 //! - K22: at the end of a settled run, every Service name resolves to the correct addresses.
@@ -26,9 +26,10 @@ use crate::history::{History, Nanos, NodeActivity};
 const SERVICES_PREFIX: &str = "/registry/services/specs/";
 /// Maximum time for a change to reach every node.
 const MAX_PROPAGATION_DELAY: Nanos = 2 * SECOND;
-/// Maximum time for a node failure to reach every other node, which includes the node monitor grace
-/// period.
+/// Maximum time for a node failure to reach every other node, which includes the suspicion period.
 const MAX_NODE_FAILURE_DELAY: Nanos = 10 * SECOND;
+/// The same for endpoints that stay until their node is marked unreachable.
+const MAX_LAST_ENDPOINT_DELAY: Nanos = 55 * SECOND;
 
 /// An interval during which a node routed a Service to one set of addresses.
 struct Route<'a> {
@@ -121,6 +122,18 @@ pub fn check_stale_routes(history: &History) -> Outcome {
         .map(|pod| (uid(pod), str_at(pod, "/status/podIP")))
         .collect();
     for route in collect_routes(history) {
+        let has_live_endpoint = |at: Nanos| {
+            let mut live = runs
+                .iter()
+                .filter(|run| (run.from..run.until).contains(&at));
+            let is_routed = |uid| {
+                route
+                    .endpoints
+                    .iter()
+                    .any(|a| addresses.contains(&(uid, a.as_str())))
+            };
+            live.any(|run| is_routed(run.uid))
+        };
         for address in route.endpoints {
             let runs_at_address: Vec<_> = runs
                 .iter()
@@ -131,9 +144,12 @@ pub fn check_stale_routes(history: &History) -> Outcome {
                 .filter(|_| !runs_at_address.is_empty());
             let mut probes = probes.inspect(|_| tally.count("connections"));
             if let Some((at, _)) = probes.find(|(at, lag)| {
-                runs_at_address
-                    .iter()
-                    .all(|run| run.until.saturating_add(*lag) < *at)
+                let is_dead_for = |lag: Nanos| {
+                    let mut ends = runs_at_address.iter().map(|run| run.until);
+                    ends.all(|until| until.saturating_add(lag) < *at)
+                };
+                let may_be_last = || *lag == MAX_NODE_FAILURE_DELAY && !has_live_endpoint(*at);
+                is_dead_for(*lag) && (is_dead_for(MAX_LAST_ENDPOINT_DELAY) || !may_be_last())
             }) {
                 let detail = format!(
                     "at {}, node {} still routes Service {} to {address}, where no container runs",
@@ -315,13 +331,13 @@ mod tests {
             })),
             Some(true)
         );
-        assert_eq!(
-            passed(check_stale_routes(&History {
-                faults: vec![node_cut(29, "m")],
-                ..until(50)
-            })),
-            Some(false)
-        );
+        let with_silent_node = |second| {
+            let mut history = until(second);
+            history.faults = vec![node_cut(29, "m")];
+            passed(check_stale_routes(&history))
+        };
+        // It is the Service's last endpoint.
+        assert_eq!([80, 90].map(with_silent_node), [Some(true), Some(false)]);
     }
 
     #[test]

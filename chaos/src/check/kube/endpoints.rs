@@ -1,13 +1,20 @@
 //! K8, accurate endpoints: while an EndpointSlice lists a pod as ready, a container of that pod ran
-//! within the last 2 s, or 8 s if its node went down.
+//! within the last 2 s, or 8 s if its node went down. Then the last endpoints of a slice, and those
+//! with a DNS name of their own, may stay until the node is marked unreachable.
 //!
 //! The state of the slices at a given time is taken from the highest revision observed by then. The
 //! actual state can only be newer, so a slice that is corrected at the last moment is not reported.
 
 use std::collections::BTreeMap;
 
+use serde_json::Value;
+
 use super::super::{Outcome, Tally, Violation, format_time};
-use super::{SECOND, array_at, container_runs, is_tolerated, object_changes, str_at};
+use super::object_history::ObjectHistory;
+use super::{
+    SECOND, array_at, container_runs, is_tolerated, namespaced_name, object_changes, recent_faults,
+    str_at,
+};
 use crate::check::store::revision_times::RevisionTimes;
 use crate::history::{FaultRecord, History, Nanos};
 
@@ -47,11 +54,22 @@ fn ready_spans(history: &History) -> BTreeMap<(String, String), Vec<(i64, i64)>>
     spans
 }
 
+/// Returns whether the slice lists the pod with a hostname, or lists no ready pod that is on none
+/// of the `failed` nodes.
+fn is_irreplaceable(slice: &Value, pod_uid: &str, failed: &[&str]) -> bool {
+    let mut endpoints = array_at(slice, "/endpoints").iter();
+    let is_named = |e: &Value| e["targetRef"]["uid"] == pod_uid && e["hostname"].is_string();
+    let is_substitute =
+        |e: &Value| e["conditions"]["ready"] != false && !failed.contains(&str_at(e, "/nodeName"));
+    endpoints.clone().any(is_named) || !endpoints.any(is_substitute)
+}
+
 /// Runs the check `K8`.
 pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
     let times = RevisionTimes::new(history);
     let end = history.end_time();
+    let slices = ObjectHistory::new(history, "/registry/endpointslices/");
     let mut runs_by_pod: BTreeMap<&str, Vec<(Nanos, Nanos, bool, &str)>> = BTreeMap::new();
     for run in container_runs(history) {
         runs_by_pod.entry(run.uid).or_default().push((
@@ -87,7 +105,23 @@ pub fn check(history: &History) -> Outcome {
             runs.iter().filter(|(_, until, ..)| *until != Nanos::MAX)
         {
             tally.count("ends of containers behind an endpoint");
-            let grace = if *node_failed { 8 * SECOND } else { 2 * SECOND };
+            let suspected_at = stopped.saturating_add(8 * SECOND);
+            let faults = recent_faults(history, suspected_at);
+            let failed = Vec::from_iter(faults.flat_map(|f| &f.nodes).map(String::as_str));
+            // A substitute that has only just become ready must be observed first.
+            let may_stay = [suspected_at - 2 * SECOND, suspected_at]
+                .into_iter()
+                .any(|at| {
+                    let mut current = slices.at(times.revision_at(at));
+                    let found =
+                        current.find(|s| slice.ends_with(&format!("/{}", namespaced_name(s))));
+                    found.is_some_and(|found| is_irreplaceable(found, &uid, &failed))
+                });
+            let grace = match (*node_failed, may_stay) {
+                (true, true) => 52 * SECOND,
+                (true, false) => 8 * SECOND,
+                (false, _) => 2 * SECOND,
+            };
             let deadline = stopped.saturating_add(grace);
             let runs_again = runs.iter().any(|(from, until, ..)| {
                 *from <= deadline && *until > *stopped && *from >= *stopped

@@ -1,4 +1,4 @@
-//! Checks of Kubernetes control plane invariants (K1 to K33 and `autoscale`).
+//! Checks of Kubernetes control plane invariants (K1 to K35 and `autoscale`).
 //!
 //! Each check walks the store's changes in revision order and compares them with what the nodes
 //! actually ran. Objects are read from the `/registry/` keys as plain JSON, so the checks use none
@@ -16,6 +16,7 @@ pub mod endpoints;
 pub mod experiments;
 pub mod fencing;
 pub mod generation;
+pub mod harmless;
 pub mod idempotency;
 pub mod informer;
 pub mod load_balancer;

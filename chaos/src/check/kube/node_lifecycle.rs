@@ -1,9 +1,8 @@
-//! K14, node lifecycle: a node is marked unreachable only if a fault could have blocked its
-//! heartbeats for the grace period, and no pod is evicted for a taint before its toleration
-//! expires.
+//! K14, node lifecycle: a node is suspected or marked unreachable only if a fault could have blocked
+//! its heartbeats, and no pod is evicted for a taint before its toleration expires.
 //!
 //! Neither a fault of a minority of the servers, nor a wrong clock, nor an outage of all servers
-//! justifies marking a node unreachable. After all nodes were silent, each has time to return.
+//! justifies suspecting a node. After all nodes were silent, each has time to return.
 
 use serde_json::Value;
 
@@ -20,7 +19,9 @@ use crate::history::{FaultRecord, History, Nanos};
 /// The store key prefix of nodes.
 pub const NODES_PREFIX: &str = "/registry/minions/";
 
-/// The grace period of 6 s, minus the heartbeat interval and a small margin.
+const SUSPECTED: &str = "kontiki.dev/Suspected";
+
+/// The suspicion period of 6 s, minus the heartbeat interval and a small margin.
 const MIN_SILENCE_PERIOD: Nanos = 4 * SECOND;
 /// A taint carries the time at which the controller decided to add it, and may be written up to
 /// this much later.
@@ -40,7 +41,7 @@ pub fn check(history: &History) -> Outcome {
         tally.count("changes of nodes");
         let Some((_, node)) = change
             .as_update()
-            .filter(|(before, after)| !is_unreachable(before) && is_unreachable(after))
+            .filter(|(before, after)| !is_silent(before) && is_silent(after))
         else {
             continue;
         };
@@ -50,12 +51,12 @@ pub fn check(history: &History) -> Outcome {
         ) else {
             continue;
         };
-        tally.count("nodes declared unreachable");
+        tally.count("silent nodes");
         if !may_miss_heartbeats(history, name, at) {
             let fault_kinds: Vec<&str> =
                 recent_faults(history, at).map(FaultRecord::name).collect();
             let detail = format!(
-                "node {name} was marked unreachable at {}, but no fault justifies that; recent \
+                "node {name} was marked as silent at {}, but no fault justifies that; recent \
                  faults: {fault_kinds:?}",
                 format_time(at)
             );
@@ -74,6 +75,16 @@ pub fn check(history: &History) -> Outcome {
 /// Returns whether the node's condition `Ready` is `Unknown`.
 pub fn is_unreachable(node: &Value) -> bool {
     find_condition(node, "Ready").is_some_and(|c| c["status"] == "Unknown")
+}
+
+/// Returns whether traffic should avoid the node.
+pub fn is_suspected(node: &Value) -> bool {
+    is_condition_true(node, SUSPECTED)
+}
+
+/// Returns whether any condition says that the leader does not hear the node.
+pub fn is_silent(node: &Value) -> bool {
+    is_unreachable(node) || find_condition(node, SUSPECTED).is_some_and(|c| c["status"] != "False")
 }
 
 fn may_miss_heartbeats(history: &History, node: &str, at: Nanos) -> bool {
@@ -115,12 +126,12 @@ fn clock_error(history: &History, at: Nanos) -> Nanos {
     }
 }
 
-/// If all nodes were partitioned at once and returned one by one, no pod may lose its readiness
-/// while its node is still away.
+/// If all nodes were partitioned at once and returned one by one, none may be suspected
+/// while it is still away.
 fn check_full_disruption(history: &History, times: &RevisionTimes, tally: &mut Tally) {
     let nodes = final_objects(history, NODES_PREFIX).len();
     // Only the simulator's partition always silences a node. A real one may drop just its traffic
-    // with other nodes, and the node then rightly reports pods that are not ready.
+    // with other nodes.
     let is_cut = |fault: &&FaultRecord| fault.kind == "node-cut";
     let cuts: Vec<_> = history.faults.iter().filter(is_cut).collect();
     let disruptions = cuts.chunk_by(|a, b| b.at.abs_diff(a.at) < SECOND / 2);
@@ -131,22 +142,21 @@ fn check_full_disruption(history: &History, times: &RevisionTimes, tally: &mut T
         let first_other = history.faults.iter().find(is_earlier);
         let until = first_other.map_or(deadline, |fault| fault.at);
         tally.count("full disruptions");
-        for change in object_changes(history, PODS_PREFIX) {
-            let (Some((before, pod)), Some(at)) =
+        for change in object_changes(history, NODES_PREFIX) {
+            let (Some((before, node)), Some(at)) =
                 (change.as_update(), times.existed_by(change.revision))
             else {
                 continue;
             };
+            let name = str_at(node, "/metadata/name");
             let is_away = |cut: &&FaultRecord| {
-                cut.nodes == [str_at(pod, "/spec/nodeName")]
+                cut.nodes == [name]
                     && (cut.at + SECOND..history.heal_time(cut).min(until)).contains(&at)
             };
-            let is_ready = |pod| is_condition_true(pod, "Ready");
-            if is_ready(before) && !is_ready(pod) && cuts.iter().any(is_away) {
+            if !is_suspected(before) && is_suspected(node) && cuts.iter().any(is_away) {
                 let detail = format!(
-                    "pod {} lost its readiness at {}, although all nodes had been silent and its \
-                     own still had time to return",
-                    namespaced_name(pod),
+                    "node {name} was suspected at {}, although all nodes had been silent and it \
+                     still had time to return",
                     format_time(at)
                 );
                 tally.fail(Violation::new("K14", detail).at(at));

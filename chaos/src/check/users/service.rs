@@ -3,7 +3,7 @@
 //! - every new Deployment has a ready endpoint within 10 s, plus the timeouts of the webhooks that
 //!   match its pods;
 //! - no pod on a healthy node loses its readiness or is replaced;
-//! - no healthy node is marked unreachable.
+//! - no healthy node is suspected or marked unreachable.
 //!
 //! A broken dependency excuses only the requests that need it: those that match a webhook with
 //! `failurePolicy: Fail` that works for no server.
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{faults_during, is_majority_healthy, is_shared_fault};
-use crate::check::kube::node_lifecycle::{NODES_PREFIX, is_unreachable};
+use crate::check::kube::node_lifecycle::{NODES_PREFIX, is_silent};
 use crate::check::kube::{
     PODS_PREFIX, SECOND, is_serving, namespaced_name, object_changes, recent_faults, str_at,
 };
@@ -124,11 +124,11 @@ fn check_bystanders(history: &History, tally: &mut Tally) {
     };
     for change in object_changes(history, NODES_PREFIX) {
         if let Some((before, node)) = change.as_update()
-            && !is_unreachable(before)
-            && is_unreachable(node)
+            && !is_silent(before)
+            && is_silent(node)
         {
             let name = str_at(node, "/metadata/name");
-            let what = format!("the healthy node {name} was marked unreachable");
+            let what = format!("the healthy node {name} was suspected or marked unreachable");
             report(change.revision, name, what);
         }
     }

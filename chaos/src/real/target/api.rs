@@ -16,6 +16,9 @@ use kontiki_control::plan::PatchType;
 use serde_json::{Value, json};
 use tonic::transport::Endpoint;
 
+use crate::check::kube::is_condition_true;
+use crate::check::kube::node_lifecycle::is_suspected;
+
 /// A request that takes longer has an unknown outcome.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -122,15 +125,11 @@ impl ExternalCluster {
         Ok(())
     }
 
-    /// Returns whether a node is cordoned, and whether it is Ready.
+    /// Returns whether a node is cordoned, and whether it is Ready and not suspected.
     pub(super) async fn node_state(&self, node: &str) -> Result<(bool, bool)> {
         let key = ObjectKey::new("", node);
         let value: Value = self.client.get(Kind::Node, &key).await?.parse()?;
-        let ready = value["status"]["conditions"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .any(|c| c["type"] == "Ready" && c["status"] == "True");
+        let ready = is_condition_true(&value, "Ready") && !is_suspected(&value);
         Ok((value["spec"]["unschedulable"] == true, ready))
     }
 

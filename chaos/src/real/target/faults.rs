@@ -265,9 +265,9 @@ impl ExternalInjector<'_> {
             .with_context(|| format!("cannot continue pid {pid}"))?;
         self.watchdog.disarm(lease);
         let detection = if was_not_ready {
-            "the cluster marked the node as not Ready"
+            "the cluster noticed its silence"
         } else {
-            "the cluster had not yet marked the node as not Ready"
+            "the cluster had not yet noticed its silence"
         };
         if is_stopped {
             Ok(format!(

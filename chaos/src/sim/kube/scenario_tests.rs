@@ -232,6 +232,16 @@ fn scheduler_allocates_a_second_device_before_its_informer_shows_the_first() {
 }
 
 #[test]
+fn node_that_is_only_cut_off_keeps_its_pods_and_the_last_endpoints() {
+    let cuts = [0, 1].map(|node| (8 + 14 * u64::from(node), Fault::NodePartition(node), 10));
+    let mut schedule = cluster_schedule(vec![Workload::Front, Workload::Addresses], &cuts);
+    schedule.knobs.members = 1;
+    schedule.knobs.nodes = 2;
+    let history = run_passing(&schedule);
+    assert_exercised(&kube::harmless::check(&history), "suspicions", 2);
+}
+
+#[test]
 fn addresses_leave_frozen_servers_and_nodes_and_never_have_two_owners() {
     let pause = |member| Fault::Pause(MemberSelector::Member(member));
     let faults = [
