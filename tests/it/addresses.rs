@@ -107,14 +107,14 @@ fn service_addresses_leave_a_node_that_has_no_endpoint_is_cut_off_or_freezes() {
     on_node(&cluster, 1, &cut).expect_ok();
     wait_for_owner(&cluster, &addresses, 0);
     on_node(&cluster, 1, "nft delete table inet cut").expect_ok();
-    cluster.kubectl("wait --for=condition=Ready node/node-2 --timeout=120s");
+    cluster.kubectl("wait --for=condition=kontiki.dev/Suspected=false node/node-2 --timeout=120s");
 
     let agent = cluster.0.state()["nodes"][0]["pid"].as_i64().unwrap();
     let agent = Pid::from_raw(agent.try_into().unwrap());
     kill(agent, Signal::SIGSTOP).unwrap();
     wait_for_owner(&cluster, &addresses, 1);
     kill(agent, Signal::SIGCONT).unwrap();
-    cluster.kubectl("wait --for=condition=Ready node/node-1 --timeout=120s");
+    cluster.kubectl("wait --for=condition=kontiki.dev/Suspected=false node/node-1 --timeout=120s");
     wait_for_owner(&cluster, &addresses, 1);
 }
 

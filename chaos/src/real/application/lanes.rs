@@ -11,6 +11,7 @@ use kontiki_control::Kind;
 use kontiki_node::api::reflector::{ReflectorEvent, run_reflector};
 use serde_json::Value;
 
+use crate::check::kube::node_lifecycle::is_suspected;
 use crate::check::kube::{array_at, is_condition_true, is_deleting, str_at};
 use crate::history::{LaneGroup, LaneRecord, LaneState, Record};
 use crate::load::kv::RunContext;
@@ -54,6 +55,7 @@ fn describe_node(node: &Value) -> Description {
         is_condition_true(node, "Ready"),
         node["spec"]["unschedulable"] == true,
     ) {
+        (true, _) if is_suspected(node) => (LaneState::Down, "suspected"),
         (true, false) => (LaneState::Up, "ready"),
         (true, true) => (LaneState::Degraded, "cordoned"),
         (false, _) => (LaneState::Down, "not ready"),

@@ -89,8 +89,13 @@ async fn ready_nodes(kube: &KubeArgs) -> Result<BTreeMap<String, String>> {
         .await
         .context("cannot list the nodes")?;
     let is_ready = |node: &&Value| {
-        let mut conditions = list_at(node, &["status", "conditions"]).iter();
-        conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+        let conditions = list_at(node, &["status", "conditions"]);
+        let is_true = |kind| {
+            conditions
+                .iter()
+                .any(|c| c["type"] == kind && c["status"] == "True")
+        };
+        is_true("Ready") && !is_true(kontiki_control::suspicion::CONDITION)
     };
     let nodes = list_at(&nodes, &["items"]).iter().filter(is_ready);
     let with_version = |node| {

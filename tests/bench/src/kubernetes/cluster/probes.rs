@@ -137,19 +137,16 @@ async fn create_until_stored(load: &Load, path: &str, object: &Value) -> Result<
     }
 }
 
-/// Returns the status and the last transition time of each node's `Ready` condition.
-async fn ready_conditions(load: &Load) -> Result<BTreeMap<String, [Value; 2]>> {
+/// Returns the status and the last transition time of the conditions that change if a node is silent.
+async fn ready_conditions(load: &Load) -> Result<BTreeMap<String, Vec<[Value; 2]>>> {
     let nodes = load.api.list_as_json(&load.nodes_path()).await?;
     let ready = nodes.iter().filter_map(|node| {
-        let conditions = node["status"]["conditions"].as_array()?;
-        let ready = conditions
-            .iter()
-            .find(|condition| condition["type"] == "Ready")?;
+        let conditions = node["status"]["conditions"].as_array()?.iter();
+        let states = conditions
+            .filter(|c| c["type"] == "Ready" || c["type"] == kontiki_control::suspicion::CONDITION)
+            .map(|c| ["status", "lastTransitionTime"].map(|field| c[field].clone()));
         let name = node["metadata"]["name"].as_str()?.to_owned();
-        Some((
-            name,
-            ["status", "lastTransitionTime"].map(|field| ready[field].clone()),
-        ))
+        Some((name, states.collect()))
     });
     Ok(ready.collect())
 }
