@@ -21,8 +21,8 @@ pub const SPARE_ANNOTATION: &str = "kontiki.dev/spare-for";
 pub enum Suspicion {
     /// The node sends heartbeats.
     Cleared,
-    /// No node sends heartbeats, so the fault may be the leader's. Traffic stays where it is.
-    AllSilent,
+    /// Most nodes are silent, so the fault may be the leader's. Traffic stays where it is.
+    MostSilent,
     /// The node is silent. Its pods do not fail over yet, because other nodes are silent too.
     Waiting,
     /// The node is silent, and its pods fail over.
@@ -35,7 +35,7 @@ impl Suspicion {
     pub fn of(node: &Node) -> Self {
         let reason = condition(node).and_then(|c| c.reason.as_deref());
         [
-            Self::AllSilent,
+            Self::MostSilent,
             Self::Waiting,
             Self::FailingOver,
             Self::Returning,
@@ -49,10 +49,10 @@ impl Suspicion {
     fn fields(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Cleared => ("False", "HeartbeatsResumed", "The node sends heartbeats."),
-            Self::AllSilent => (
+            Self::MostSilent => (
                 "Unknown",
-                "AllNodesSilent",
-                "The leader hears from no node, and may itself be at fault.",
+                "MostNodesSilent",
+                "The leader does not hear most nodes, and may itself be at fault.",
             ),
             Self::Waiting => (
                 "True",

@@ -170,6 +170,7 @@ impl Cluster {
         self.revision += 1;
         let key = Self::key(&object);
         let old = self.objects.get(&(kind, key.clone()));
+        let had_finalizers = old.is_some_and(|old| old["metadata"]["finalizers"].is_array());
         match old {
             None => {
                 object["metadata"]["uid"] = json!(format!("uid-{}", self.revision));
@@ -211,7 +212,7 @@ impl Cluster {
             .is_some_and(|f| !f.is_empty());
         let is_scheduled_pod = kind == Kind::Pod
             && !object["spec"]["nodeName"].is_null()
-            && object["metadata"]["deletionGracePeriodSeconds"] != 0;
+            && !(had_finalizers && object["metadata"]["deletionGracePeriodSeconds"] == 0);
         let has_namespace_finalizers = kind == Kind::Namespace
             && object["spec"]["finalizers"]
                 .as_array()

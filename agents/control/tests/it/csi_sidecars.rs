@@ -345,7 +345,7 @@ fn volume_stays_attached_until_its_node_cannot_write() {
                     "status": {
                         "conditions": [{
                             "type": failover::CONDITION,
-                            "status": "True",
+                            "status": "False",
                             "message": "30s",
                         }],
                     },

@@ -322,7 +322,7 @@ fn spare_does_not_add_to_a_disruption_budget() {
 fn pods_of_a_node_that_reports_not_ready_are_marked_once() {
     let mut f = Fixture::new(1, json!({}), &[]);
     f.set_ready(Kind::Node, "False");
-    f.run(1, true);
+    f.run(4, true);
     assert_eq!(f.is_ready(), [false; 2]);
     f.set_ready(Kind::Pod, "True");
     f.c.queue.extend(controllers::all_requests(&f.c.state));
@@ -376,6 +376,61 @@ fn pod_waits_if_its_node_could_still_write_to_its_volume() {
         f.run(1, false);
         assert!(f.original().is_none() && f.active_pods().len() == 1);
     }
+}
+
+#[test]
+fn eviction_of_a_pod_without_a_grace_period_is_no_forced_deletion() {
+    let mut f = Fixture::with_disk(10, json!({}), "ReadWriteOnce");
+    let spec = json!({ "spec": { "terminationGracePeriodSeconds": 0 } });
+    f.c.patch(Kind::Pod, &f.pod, spec);
+    f.c.delete(Kind::Pod, &ObjectKey::new("d", &f.pod), Some(0), None);
+    f.run(60, false);
+    assert_eq!(f.c.names(Kind::Pod), [f.pod.clone()]);
+}
+
+#[test]
+fn disk_of_a_pod_that_ended_by_itself_is_not_detached_on_suspicion() {
+    let mut f = Fixture::with_disk(10, fencing_driver(), "ReadWriteOnce");
+    f.c.remove_object(Kind::Pod, &ObjectKey::new("d", &f.pod));
+    f.run(40, false);
+    let mut attachments = f.c.state.volume_attachments.all();
+    assert!(attachments.all(|a| a.spec.node_name == f.node));
+    assert_eq!(f.c.state.volume_attachments.len(), 1);
+}
+
+#[test]
+fn pod_of_a_deleted_node_moves_with_the_command_that_is_explained() {
+    let mut f = Fixture::with_disk(10, json!({}), "ReadWriteOnce");
+    f.c.remove_object(Kind::Node, &ObjectKey::new("", &f.node));
+    f.run(100, false);
+    let lines = explain_unreachable_node(&f.original().unwrap(), &f.c.state, f.c.now);
+    let manifest = lines.last().unwrap().split('\'').nth(1).unwrap();
+    f.c.apply(serde_json::from_str(manifest).unwrap());
+    f.run(1, false);
+    assert!(f.original().is_none());
+    let attachments = Vec::from_iter(f.c.state.volume_attachments.all());
+    assert!(matches!(&attachments[..], [only] if only.spec.node_name != f.node));
+}
+
+#[test]
+fn no_traffic_moves_while_most_nodes_are_silent() {
+    let mut f = Fixture::new(1, json!({}), &[]);
+    let status = json!({ "status": { "conditions": [{ "type": "Ready", "status": "True" }] } });
+    f.c.apply(json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "n3" } }));
+    f.c.patch(Kind::Node, "n3", status);
+    let liveness = [("n0", 9_000), ("n1", 7_000), ("n2", 5_000), ("n3", 0)].map(|(name, age)| {
+        let liveness = NodeLiveness {
+            heartbeat_age_ms: Some(age),
+            since_leader_ms: 100_000,
+        };
+        (name.to_owned(), liveness)
+    });
+    let requests = controllers::tick(&mut f.c.state, f.c.now, liveness.into());
+    f.c.queue.extend(requests);
+    while f.c.step() {}
+    let status =
+        |name| meta::node_condition_status(f.c.state.node(name).unwrap(), "kontiki.dev/Suspected");
+    assert_eq!(NODES.map(status), ["Unknown", "Unknown", ""]);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use super::topic::to_json;
 use crate::load_balancer::{SUBNETS_ANNOTATION, assignment};
 use crate::meta::{self, Labels};
 use crate::proxy::SOURCE_RANGES_ANNOTATION;
+use crate::suspicion;
 use crate::taint::TO_BE_DELETED_TAINT;
 
 /// The Node annotation in which an agent publishes its pod network settings to the other agents.
@@ -99,6 +100,11 @@ pub(super) fn node(node: &Node) -> Bytes {
         status: meta::node_condition_status(node, "Ready").into(),
         ..NodeCondition::default()
     };
+    let suspected = suspicion::is_suspected(node).then(|| NodeCondition {
+        type_: suspicion::CONDITION.into(),
+        status: "True".into(),
+        ..NodeCondition::default()
+    });
     let spec = node.spec.as_ref().map(|spec| {
         let mut taints = spec.taints.iter().flatten();
         let to_be_deleted = taints.find(|taint| taint.key == TO_BE_DELETED_TAINT);
@@ -117,7 +123,7 @@ pub(super) fn node(node: &Node) -> Bytes {
         spec,
         status: Some(NodeStatus {
             addresses: node.status.as_ref().and_then(|s| s.addresses.clone()),
-            conditions: Some(vec![ready]),
+            conditions: Some([ready].into_iter().chain(suspected).collect()),
             ..NodeStatus::default()
         }),
     })
@@ -126,6 +132,16 @@ pub(super) fn node(node: &Node) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nodes_learn_that_a_peer_is_suspected() {
+        let mut full = Node::default();
+        let now = kontiki_base::env::WallMs(0);
+        let condition = suspicion::Suspicion::FailingOver.to_condition(&full, now);
+        full.status.get_or_insert_default().conditions = Some(vec![condition]);
+        let trimmed: Node = serde_json::from_slice(&node(&full)).unwrap();
+        assert!(suspicion::is_suspected(&trimmed));
+    }
 
     #[test]
     fn nodes_receive_the_source_ranges_annotation() {

@@ -31,6 +31,7 @@ pub(super) struct Peer {
     pub(super) pod_cidrs: Vec<IpNet>,
     pub(super) ips: Vec<IpAddr>,
     pub(super) advertised: Option<Advertised>,
+    /// Whether the node is ready and not suspected.
     pub(super) is_ready: bool,
 }
 
@@ -44,7 +45,7 @@ impl Peer {
             pod_cidrs: pod_cidrs(node),
             ips: meta::node_ips(node),
             advertised: annotation.and_then(|json| serde_json::from_str(json).ok()),
-            is_ready: meta::is_node_ready(node),
+            is_ready: meta::is_node_ready(node) && !kontiki_model::suspicion::is_suspected(node),
         }
     }
 

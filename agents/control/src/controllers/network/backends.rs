@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::cluster_state::{ClusterState, OldNew};
 use crate::controllers::controller::Enqueue;
 use crate::meta;
-use crate::suspicion::is_suspected;
+use crate::suspicion::{Suspicion, is_suspected};
 
 /// The label on the Endpoints and EndpointSlices of a headless Service.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -74,12 +74,19 @@ pub(crate) fn bypassed_pods<'a>(
     if is_node_local || publishes_not_ready(service) {
         return BTreeSet::new();
     }
-    let ready = pods.iter().copied().filter(|pod| meta::is_pod_ready(pod));
-    let (suspected, mut others): (Vec<&'a Arc<Pod>>, Vec<&'a Arc<Pod>>) = ready.partition(|pod| {
-        state
-            .node(meta::node_name(pod))
-            .is_some_and(|n| is_suspected(n))
+    // A node that is back would otherwise drop the requests that only its own pods may answer.
+    let has_local_policy = spec.is_some_and(|s| {
+        let policies = [&s.internal_traffic_policy, &s.external_traffic_policy];
+        policies
+            .iter()
+            .any(|policy| policy.as_deref() == Some("Local"))
     });
+    let is_avoided = |node: &Arc<Node>| {
+        is_suspected(node) && !(has_local_policy && Suspicion::of(node) == Suspicion::Returning)
+    };
+    let ready = pods.iter().copied().filter(|pod| meta::is_pod_ready(pod));
+    let (suspected, mut others): (Vec<&'a Arc<Pod>>, Vec<&'a Arc<Pod>>) =
+        ready.partition(|pod| state.node(meta::node_name(pod)).is_some_and(is_avoided));
     if suspected.is_empty() {
         return BTreeSet::new();
     }

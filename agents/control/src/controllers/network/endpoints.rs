@@ -22,7 +22,7 @@ use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
 use crate::plan::{Action, PatchType, Plan};
-use crate::suspicion::is_suspected;
+use crate::suspicion::Suspicion;
 
 const MANAGED_BY_LABEL: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
@@ -54,7 +54,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .latest()
             .into_iter()
             .for_each(|endpoints| enqueue.object(&endpoints.metadata)),
-        Delta::Node(pair) if pair.changed(is_suspected) => enqueue_for_node(state, pair, enqueue),
+        Delta::Node(pair) if pair.changed(Suspicion::of) => enqueue_for_node(state, pair, enqueue),
         Delta::Pod(pair) => enqueue_for_pod(state, pair, enqueue),
         // The namespace's Services may have been observed before the namespace itself, and were
         // skipped then.

@@ -31,7 +31,7 @@ use crate::feed::TRIGGER_TIME_ANNOTATION;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
 use crate::plan::{Action, Plan};
-use crate::suspicion::is_suspected;
+use crate::suspicion::Suspicion;
 
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 /// The default of kube-controller-manager's `--max-endpoints-per-slice`.
@@ -55,7 +55,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .both()
             .for_each(|slice| enqueue_service(slice, enqueue)),
         Delta::Node(pair)
-            if pair.changed(|node| (zone(node).map(str::to_owned), is_suspected(node))) =>
+            if pair.changed(|node| (zone(node).map(str::to_owned), Suspicion::of(node))) =>
         {
             enqueue_for_node(state, pair, enqueue)
         }

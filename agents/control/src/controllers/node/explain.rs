@@ -3,6 +3,7 @@
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::env::WallMs;
+use serde_json::json;
 
 use super::failover::blocker;
 use super::lifecycle::is_evicting;
@@ -118,13 +119,19 @@ fn explain_failover(
 }
 
 fn advise_to_stop_waiting(pod: &Pod, node_exists: bool) -> String {
+    let node = meta::node_name(pod);
     let command = if node_exists {
-        let node = meta::node_name(pod);
         format!("kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute")
     } else {
-        let namespace = meta::namespace(&pod.metadata);
-        let name = meta::name(&pod.metadata);
-        format!("kubectl delete pod {name} --namespace {namespace} --force")
+        // Only the taint also ends the wait for the detach.
+        let taint = json!({ "key": OUT_OF_SERVICE, "effect": "NoExecute" });
+        let manifest = json!({
+            "apiVersion": "v1",
+            "kind": "Node",
+            "metadata": { "name": node },
+            "spec": { "taints": [taint] },
+        });
+        format!("echo '{manifest}' | kubectl create -f -")
     };
     format!("If you are sure that the machine is powered off, run this to stop waiting: {command}")
 }

@@ -67,13 +67,19 @@ fn enqueue_leased_pods(state: &ClusterState, node: &str, enqueue: &mut Enqueue<'
         .for_each(|pod| enqueue.object(&pod.metadata));
 }
 
-/// Returns why the pod stays on its node even after its lease has expired. A forced deletion is a
-/// person's word that the node is off.
+/// Returns whether a person has given their word that the pod's node is off. Any deletion of a pod
+/// without a grace period looks like a forced one, and proves nothing.
+fn is_force_deleted(pod: &Pod) -> bool {
+    let spec = pod.spec.as_ref();
+    pod.metadata.deletion_grace_period_seconds == Some(0)
+        && spec.and_then(|spec| spec.termination_grace_period_seconds) != Some(0)
+}
+
+/// Returns why the pod stays on its node even after its lease has expired.
 pub(super) fn blocker(pod: &Pod, state: &ClusterState) -> Option<Unfenced> {
-    let is_force_deleted = pod.metadata.deletion_grace_period_seconds == Some(0);
     fencing::check_pod(pod, state)
         .err()
-        .filter(|_| !is_force_deleted)
+        .filter(|_| !is_force_deleted(pod))
 }
 
 fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
@@ -103,7 +109,13 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         ));
         return plan;
     }
-    if !has_finalizer && may_run && !meta::is_deleting(&pod.metadata) {
+    let is_failing_over = match Reachability::of_pod(pod, input.state) {
+        Reachability::Reachable => false,
+        Reachability::Silent => is_force_deleted(pod),
+        Reachability::FailingOver => true,
+    };
+    // Admission may refuse this patch, which must not keep the pod from failing over.
+    if !has_finalizer && may_run && !is_failing_over && !meta::is_deleting(&pod.metadata) {
         plan.push(finalizers::add(Kind::Pod, &pod.metadata, FINALIZER));
         if let Some(cause) = blocker(pod, input.state) {
             let message = format!("The pod will not fail over by itself: {cause}");
@@ -126,9 +138,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         return plan;
     }
     // A terminal pod is only a record, and stays until it is deleted.
-    if Reachability::of_pod(pod, input.state) != Reachability::FailingOver
-        || (meta::is_terminal(pod) && !meta::is_deleting(&pod.metadata))
-    {
+    if !is_failing_over || (meta::is_terminal(pod) && !meta::is_deleting(&pod.metadata)) {
         return plan;
     }
     let node = meta::node_name(pod);

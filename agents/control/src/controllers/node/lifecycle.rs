@@ -46,6 +46,8 @@ const EVICTION_PERIOD: Duration = Duration::from_secs(10);
 const SECONDARY_EVICTION_PERIOD: Duration = Duration::from_secs(100);
 /// A zone with at most this many nodes stops evictions while it is partially disrupted.
 const LARGE_ZONE_THRESHOLD: usize = 50;
+/// How long failed writes are repeated for the pods of a node that reports `Ready=False`.
+const MARKING_PERIOD_MS: u64 = 3_000;
 const MAX_ACTIONS_PER_PLAN: usize = 200;
 /// A node with this label does not count toward the health of its zone.
 const EXCLUDE_DISRUPTION_LABEL: &str = "node.kubernetes.io/exclude-disruption";
@@ -265,14 +267,15 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                 &mut plan,
             );
         }
-        if (is_unknown && unresponsive) || has_just_reported_not_ready(node) {
+        if (is_unknown && unresponsive) || has_just_reported_not_ready(node, input.now) {
             unreachable.push(node);
         }
     }
     // Nodes come first, so that in a large outage none stays schedulable while the pods of others
     // are updated.
     for node in unreachable {
-        if plan.actions.len() < MAX_ACTIONS_PER_PLAN || has_just_reported_not_ready(node) {
+        if plan.actions.len() < MAX_ACTIONS_PER_PLAN || has_just_reported_not_ready(node, input.now)
+        {
             mark_pods_not_ready(input.state, node, input.now, &mut plan);
         }
     }
@@ -293,11 +296,15 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     }
 }
 
-/// Returns whether the node reports `Ready=False` and is not tainted for it yet. As upstream, its
-/// pods are marked not ready once: a node that knows better sets them back.
-fn has_just_reported_not_ready(node: &Node) -> bool {
+/// Returns whether the node reports `Ready=False`, and was tainted for it just now or not yet. As
+/// upstream, its pods are marked not ready only then: a node that knows better sets them back.
+fn has_just_reported_not_ready(node: &Node, now: WallMs) -> bool {
     let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
-    meta::node_condition_status(node, "Ready") == "False" && !taints.any(|t| t.key == NOT_READY)
+    let is_old = |taint: &Taint| {
+        let added = taint.time_added.as_ref().map(meta::millis);
+        taint.key == NOT_READY && added.is_none_or(|at| now.0.abs_diff(at) >= MARKING_PERIOD_MS)
+    };
+    meta::node_condition_status(node, "Ready") == "False" && !taints.any(is_old)
 }
 
 /// Returns the values that the node's deprecated labels lack. Old manifests still select by them.

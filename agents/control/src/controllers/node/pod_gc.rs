@@ -172,15 +172,12 @@ fn gc_orphaned(pod: &Pod, node_name: &str, input: &Input<'_>, plan: &mut Plan) {
     // The machine may still run the pod. Either its agent or the end of the lease terminates it.
     if FailoverLease::from_pod(pod).is_some() && !meta::is_terminal(pod) {
         if !meta::is_deleting(&pod.metadata) {
-            // A grace period of 0 would count as a person's word that the machine is off.
-            let spec = pod.spec.as_ref();
-            let seconds = spec.and_then(|spec| spec.termination_grace_period_seconds);
             plan.push(Action::Delete {
                 kind: Kind::Pod,
                 key: meta::key(&pod.metadata),
                 uid: meta::uid(&pod.metadata),
                 expected_revision: None,
-                grace_period_seconds: (seconds == Some(0)).then_some(1),
+                grace_period_seconds: None,
                 propagation: None,
                 preconditions: vec![node_absent],
             });

@@ -11,7 +11,9 @@ use k8s_openapi::api::core::v1::Node;
 use kontiki_base::env::WallMs;
 use serde_json::json;
 
-use super::lifecycle::{Zone, is_silent_for, leader_may_be_at_fault, zone_of};
+use super::lifecycle::{
+    Zone, ZoneState, is_silent_for, leader_may_be_at_fault, zone_of, zone_state,
+};
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
@@ -34,10 +36,29 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
-    let is_outdated = |node: &Node| desired(state, node, state.last_tick) != Suspicion::of(node);
-    if matches!(delta, Delta::Tick { .. }) && state.nodes.all().any(|node| is_outdated(node)) {
+    if !matches!(delta, Delta::Tick { .. }) {
+        return;
+    }
+    let is_mass_silence = is_mass_silence(state);
+    let desired = |node: &Node| desired(state, node, is_mass_silence, state.last_tick);
+    if state
+        .nodes
+        .all()
+        .any(|node| desired(node) != Suspicion::of(node))
+    {
         enqueue.singleton();
     }
+}
+
+/// Returns whether so many nodes are silent that the others might not bear their traffic. Nodes that
+/// lose contact together are suspected at slightly different times, so half the period counts.
+fn is_mass_silence(state: &ClusterState) -> bool {
+    let mut cluster = Zone::default();
+    for node in state.nodes.all() {
+        let period = state.suspicion_period(node) / 2;
+        cluster.count(node, !is_silent_for(state, node, period));
+    }
+    zone_state(cluster.ready, cluster.not_ready) != ZoneState::Normal
 }
 
 /// The next tick enqueues the key if there is work.
@@ -49,12 +70,12 @@ fn is_silent(state: &ClusterState, node: &Node) -> bool {
 }
 
 /// Returns the state that the node should have if the rate limit allows it.
-fn desired(state: &ClusterState, node: &Node, now: WallMs) -> Suspicion {
+fn desired(state: &ClusterState, node: &Node, is_mass_silence: bool, now: WallMs) -> Suspicion {
     let current = Suspicion::of(node);
     if is_silent(state, node) {
         return match current {
-            _ if !leader_may_be_at_fault(state, node) => Suspicion::FailingOver,
-            Suspicion::Cleared | Suspicion::AllSilent => Suspicion::AllSilent,
+            _ if !is_mass_silence && !leader_may_be_at_fault(state, node) => Suspicion::FailingOver,
+            Suspicion::Cleared | Suspicion::MostSilent => Suspicion::MostSilent,
             _ => Suspicion::Waiting,
         };
     }
@@ -73,6 +94,7 @@ fn desired(state: &ClusterState, node: &Node, now: WallMs) -> Suspicion {
 pub fn reconcile(input: &Input<'_>) -> Plan {
     let state = input.state;
     let mut plan = Plan::empty();
+    let is_mass_silence = is_mass_silence(state);
     let mut zones: BTreeMap<String, Zone> = BTreeMap::new();
     for node in state.nodes.all() {
         let zone = zones.entry(zone_of(node)).or_default();
@@ -87,7 +109,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             break;
         }
         let current = Suspicion::of(node);
-        let mut next = desired(state, node, input.now);
+        let mut next = desired(state, node, is_mass_silence, input.now);
         if next != current && next == Suspicion::FailingOver {
             let zone = zones.entry(zone_of(node)).or_default();
             if !zone.try_start(input.now, &mut plan) {

@@ -64,8 +64,8 @@ const UNREQUIRED_ATTACHMENT_MIN_AGE_MS: i64 = 60_000;
 /// How long a node that is deleted or not ready may hold a volume that no pod needs.
 const FORCE_DETACH_TIMEOUT_MS: i64 = 360_000;
 
-/// VolumeAttachment annotation: every pod that uses the volume has a failover lease. The node stops
-/// such pods when it is partitioned, so their objects outlive their containers.
+/// VolumeAttachment annotation: the failover lease of every pod that uses the volume is revoked. Such
+/// pods are removed only after their node has stopped them.
 const FENCED_ANNOTATION: &str = "csi.kontiki.dev/fenced";
 
 /// Returns the node's `status.volumesAttached`.
@@ -96,7 +96,7 @@ pub fn is_in_use(node: &Node, source: &CSIPersistentVolumeSource) -> bool {
 }
 
 fn is_fenced(pod: &Pod) -> bool {
-    FailoverLease::from_pod(pod).is_some()
+    FailoverLease::from_pod(pod).is_some_and(|lease| !lease.held)
 }
 
 /// Returns whether this controller or upstream's created the attachment, judging by its name. Other
