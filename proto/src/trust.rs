@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
     SignatureScheme,
 };
 use x509_parser::extensions::ExtendedKeyUsage;
@@ -28,6 +28,7 @@ pub struct Trusted {
     bundle: Arc<[CertificateDer<'static>]>,
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
+    group: Option<&'static str>,
 }
 
 fn general_error(error: impl std::fmt::Display) -> Error {
@@ -52,7 +53,14 @@ impl Trusted {
             bundle: bundle.into(),
             roots: Arc::new(roots),
             provider,
+            group: None,
         })
+    }
+
+    /// Accepts only the certificates whose subject has `group` as an organization, if there is one.
+    #[must_use]
+    pub fn with_group(self, group: Option<&'static str>) -> Self {
+        Self { group, ..self }
     }
 
     /// Returns a verifier for server certificates.
@@ -69,6 +77,7 @@ impl Trusted {
         Ok(Arc::new(ServerVerifier {
             webpki,
             bundle: Arc::clone(&self.bundle),
+            group: self.group,
         }))
     }
 
@@ -90,6 +99,7 @@ impl Trusted {
         Ok(Arc::new(ClientVerifier {
             webpki: builder.build().map_err(general_error)?,
             bundle: Arc::clone(&self.bundle),
+            group: self.group,
         }))
     }
 }
@@ -123,10 +133,25 @@ fn check_validity_and_usage(
     }
 }
 
+fn check_group(cert: &CertificateDer<'_>, group: Option<&str>) -> Result<(), Error> {
+    let Some(group) = group else {
+        return Ok(());
+    };
+    let (_, parsed) =
+        x509_parser::parse_x509_certificate(cert).map_err(|_| CertificateError::BadEncoding)?;
+    let mut groups = parsed.subject().iter_organization();
+    if groups.any(|name| name.as_str().is_ok_and(|name| name == group)) {
+        return Ok(());
+    }
+    let cause = std::io::Error::other(format!("the certificate lacks O={group}"));
+    Err(CertificateError::Other(OtherError(Arc::new(cause))).into())
+}
+
 #[derive(Debug)]
 struct ServerVerifier {
     webpki: Arc<WebPkiServerVerifier>,
     bundle: Arc<[CertificateDer<'static>]>,
+    group: Option<&'static str>,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -138,6 +163,7 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        check_group(cert, self.group)?;
         if !self.bundle.iter().any(|trusted| trusted == cert) {
             return self
                 .webpki
@@ -176,6 +202,7 @@ impl ServerCertVerifier for ServerVerifier {
 struct ClientVerifier {
     webpki: Arc<dyn ClientCertVerifier>,
     bundle: Arc<[CertificateDer<'static>]>,
+    group: Option<&'static str>,
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -197,6 +224,7 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        check_group(cert, self.group)?;
         if !self.bundle.iter().any(|trusted| trusted == cert) {
             return self.webpki.verify_client_cert(cert, intermediates, now);
         }
@@ -370,6 +398,22 @@ mod tests {
             .verify_client_cert(cert.der(), &[], time_in_year(2024))
             .unwrap();
         assert!(verify_server(&trusted, &cert, "127.0.0.1", time_in_year(2024)).is_err());
+    }
+
+    #[test]
+    fn required_group_applies_to_clients_and_servers() {
+        let cert = self_signed_ca(|params| {
+            let organization = rcgen::DnType::OrganizationName;
+            params.distinguished_name.push(organization, "system:nodes");
+        });
+        let now = time_in_year(2024);
+        for (group, is_accepted) in [("system:nodes", true), ("system:masters", false)] {
+            let trusted = trusted(&cert).with_group(Some(group));
+            let clients = trusted.clients(true).unwrap();
+            let as_client = clients.verify_client_cert(cert.der(), &[], now);
+            let as_server = verify_server(&trusted, &cert, "127.0.0.1", now);
+            assert_eq!([as_client.is_ok(), as_server.is_ok()], [is_accepted; 2]);
+        }
     }
 
     #[test]

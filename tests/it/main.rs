@@ -52,6 +52,7 @@ mod sessions;
 mod signals;
 mod sleeps;
 mod status;
+mod store_access;
 mod support_bundle;
 mod tidy;
 mod tracing;

@@ -74,8 +74,7 @@ async fn wait_for_leader(cluster: &Cluster) -> Pid {
     let agreed_leader = async || {
         let mut members = Vec::new();
         for server in 0..SERVERS {
-            let url = format!("http://127.0.0.1:{}", cluster.server(server)["client"]);
-            let mut client = MaintenanceClient::connect(url).await.ok()?;
+            let mut client = MaintenanceClient::new(cluster.store_channel(server));
             let status = client.status(StatusRequest {}).await.ok()?;
             let status = status.into_inner();
             members.push((status.header?.member_id, status.leader));

@@ -20,10 +20,8 @@ async fn leader_and_follower(cluster: &Cluster) -> (usize, usize) {
     let leader = kontiki_wait::until_ok("the members agree on a leader", async || {
         let mut status = Vec::new();
         for member in 0..3 {
-            let url = format!("http://127.0.0.1:{}", cluster.server(member)["client"]);
-            let mut client = etcd::maintenance_client::MaintenanceClient::connect(url)
-                .await
-                .expect("the member should accept a connection");
+            let mut client =
+                etcd::maintenance_client::MaintenanceClient::new(cluster.store_channel(member));
             status.push(
                 client
                     .status(etcd::StatusRequest {})
@@ -136,10 +134,7 @@ fn create_by_rest(cluster: &Cluster, server: usize, name: &str, parent: TraceCon
 
 /// Puts a key through one server's etcd API.
 async fn put_key(cluster: &Cluster, server: usize, parent: TraceContext) {
-    let url = format!("http://127.0.0.1:{}", cluster.server(server)["client"]);
-    let mut client = etcd::kv_client::KvClient::connect(url)
-        .await
-        .expect("the member should accept a connection");
+    let mut client = etcd::kv_client::KvClient::new(cluster.store_channel(server));
     let request = etcd::PutRequest {
         key: "it/traced".into(),
         value: "v".into(),
@@ -154,10 +149,7 @@ async fn put_key(cluster: &Cluster, server: usize, parent: TraceContext) {
 /// Makes a linearizable read on each member, because a write waits only for a quorum.
 async fn wait_until_all_have_applied(cluster: &Cluster) {
     for member in 0..3 {
-        let url = format!("http://127.0.0.1:{}", cluster.server(member)["client"]);
-        let mut client = etcd::kv_client::KvClient::connect(url)
-            .await
-            .expect("the member should accept a connection");
+        let mut client = etcd::kv_client::KvClient::new(cluster.store_channel(member));
         let request = etcd::RangeRequest {
             key: "it/traced".into(),
             ..Default::default()

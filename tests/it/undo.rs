@@ -362,10 +362,11 @@ webhooks:
     apply(&original, "default", &webhook);
     let backup_dir = tempfile::tempdir().unwrap();
     let backup = backup_dir.path().join("backup.db").display().to_string();
-    let endpoint = format!("http://127.0.0.1:{}", original.server(0)["client"]);
+    let endpoint = original.store_url(0);
+    let tls = original.store_flags().join(" ");
     kontiki(
         &original,
-        &format!("snapshot save {backup} --endpoints {endpoint}"),
+        &format!("snapshot save {backup} --endpoints {endpoint} {tls}"),
     )
     .expect_ok();
     assert_fails_with(

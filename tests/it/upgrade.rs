@@ -184,6 +184,7 @@ async fn rolling_upgrade_and_rollback_lose_no_writes_or_events() {
     let store = format!("127.0.0.1:{}", cluster.server(0)["client"]);
     let plan = Command::new(kontiki_binary())
         .args(["upgrade", "plan", "--endpoints", &store])
+        .env("KONTIKI_DATA_DIR", cluster.file(""))
         .output()
         .unwrap();
     assert!(

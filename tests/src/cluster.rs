@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use kontiki_local::launch::child::log_tail;
+use kontiki_local::local_cluster::layout::Layout;
+use kontiki_proto::client::secured;
 use serde_json::Value;
+use tonic::transport::{Channel, Endpoint};
 
 use crate::run::{COMMAND_TIMEOUT, Output, etcdctl, run};
 use crate::turn::take_turn;
@@ -147,8 +150,36 @@ impl Cluster {
 
     /// Runs `etcdctl` against one member.
     pub fn etcdctl(&self, member: usize, args: &[&str]) -> Output {
-        let endpoint = format!("http://127.0.0.1:{}", self.server(member)["client"]);
-        etcdctl(&endpoint, args)
+        let flags = self.store_flags();
+        let flags = Vec::from_iter(flags.iter().map(String::as_str));
+        etcdctl(&self.store_url(member), &[&flags[..], args].concat())
+    }
+
+    /// Returns the URL of one member's etcd port.
+    pub fn store_url(&self, member: usize) -> String {
+        format!("https://127.0.0.1:{}", self.server(member)["client"])
+    }
+
+    /// Returns etcdctl's flags for the administrator's certificate.
+    pub fn store_flags(&self) -> [String; 3] {
+        [
+            ("cacert", "ca.crt"),
+            ("cert", "admin.crt"),
+            ("key", "admin.key"),
+        ]
+        .map(|(flag, name)| format!("--{flag}={}", self.file("pki").join(name).display()))
+    }
+
+    /// Returns the administrator's channel to one member's etcd port. It connects on first use.
+    ///
+    /// # Panics
+    /// Panics if the certificates cannot be read.
+    pub fn store_channel(&self, member: usize) -> Channel {
+        let tls = Layout::open(self.dir.path()).and_then(|layout| layout.admin_tls());
+        let tls = tls.expect("the certificates should be readable");
+        let endpoint = Endpoint::from_shared(self.store_url(member)).expect("the URL is valid");
+        let endpoint = secured(endpoint, &tls).expect("the certificates should be valid");
+        endpoint.connect_lazy()
     }
 
     /// Reads the state file of `kontiki up`.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
+use kontiki_proto::client::{ClientTls, endpoint};
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::etcd::etcdserverpb::{StatusRequest, StatusResponse};
 use kontiki_tree::{Value, json};
@@ -38,6 +39,7 @@ struct CappedServer {
     cgroup: PathBuf,
     /// Its entry in the state file of `kontiki up`.
     state: Value,
+    admin: ClientTls,
 }
 
 impl CappedServer {
@@ -59,18 +61,22 @@ impl CappedServer {
             "--token-auth-file",
         ]);
         let process = command.arg(dir.join("tokens.csv")).spawn().unwrap();
+        let read = |name| std::fs::read(dir.join("pki").join(name)).unwrap();
         Self {
             process,
             cgroup,
             state,
+            admin: ClientTls {
+                ca_pem: read("ca.crt"),
+                identity: Some((read("admin.crt"), read("admin.key"))),
+            },
         }
     }
 
     async fn status(&self) -> Option<StatusResponse> {
-        let mut client =
-            MaintenanceClient::connect(format!("http://127.0.0.1:{}", self.state["client"]))
-                .await
-                .ok()?;
+        let url = format!("https://127.0.0.1:{}", self.state["client"]);
+        let store = endpoint(&url, Some(&self.admin)).unwrap();
+        let mut client = MaintenanceClient::new(store.connect().await.ok()?);
         Some(client.status(StatusRequest {}).await.ok()?.into_inner())
     }
 

@@ -2,11 +2,12 @@
 //! discovery, and is consistent across kinds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
+use kontiki_local::local_cluster::ephemeral::EphemeralCluster;
+use kontiki_proto::client::{ClientTls, secured};
 use kontiki_proto::etcd::etcdserverpb::kv_client::KvClient;
 use kontiki_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use serde_json::Value;
@@ -26,8 +27,13 @@ pub(super) struct Mirror {
 }
 
 impl Mirror {
-    pub(super) fn new(store: SocketAddr) -> Result<Self> {
-        let endpoint = Endpoint::from_shared(format!("http://{store}"))?;
+    pub(super) fn new(cluster: &EphemeralCluster) -> Result<Self> {
+        let tls = ClientTls {
+            ca_pem: cluster.ca_pem.clone(),
+            identity: Some(cluster.admin_pem.clone()),
+        };
+        let endpoint = Endpoint::from_shared(format!("https://{}", cluster.store))?;
+        let endpoint = secured(endpoint, &tls).map_err(anyhow::Error::msg)?;
         Ok(Self {
             store: KvClient::new(endpoint.connect_lazy()).max_decoding_message_size(usize::MAX),
             revision: 0,

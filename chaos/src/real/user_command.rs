@@ -88,23 +88,15 @@ impl UserEnv {
 
 /// Returns the environment variables that etcdctl needs to connect to the store.
 fn etcdctl_env(cluster: &LocalCluster) -> Vec<(&'static str, OsString)> {
-    let scheme = if cluster.installed { "https" } else { "http" };
-    let urls: Vec<_> = cluster
-        .servers
-        .iter()
-        .map(|server| format!("{scheme}://{}", server.client))
-        .collect();
-    let mut variables = vec![("ETCDCTL_ENDPOINTS", urls.join(",").into())];
-    if cluster.installed {
-        let TlsCredentials { ca, cert, key, .. } =
-            cluster.credentials.for_listener(Listener::STORE);
-        variables.extend([
-            ("ETCDCTL_CACERT", ca.into()),
-            ("ETCDCTL_CERT", cert.into()),
-            ("ETCDCTL_KEY", key.into()),
-        ]);
-    }
-    variables
+    let servers = cluster.servers.iter();
+    let urls = Vec::from_iter(servers.map(|server| format!("https://{}", server.client)));
+    let TlsCredentials { ca, cert, key, .. } = cluster.store_credentials();
+    vec![
+        ("ETCDCTL_ENDPOINTS", urls.join(",").into()),
+        ("ETCDCTL_CACERT", ca.into()),
+        ("ETCDCTL_CERT", cert.into()),
+        ("ETCDCTL_KEY", key.into()),
+    ]
 }
 
 fn render_kubeconfig(load_balancer: SocketAddr, admin: &TlsCredentials) -> String {

@@ -29,7 +29,7 @@ use kontiki_cluster::host::address::sort_local_first;
 use kontiki_cluster::host::files::read_file;
 use kontiki_cluster::lifecycle::installed::InstalledServer;
 use kontiki_cluster::lifecycle::{data_format, network, supersession};
-use kontiki_cluster::store::config::member_config;
+use kontiki_cluster::store::config::{member_config, restrict_access};
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_control::cluster_state::Settings;
 use kontiki_proto::env::{SystemEnv, terminated, watch_termination};
@@ -66,6 +66,12 @@ pub fn run(args: ServerArgs) -> LocalBoxFuture<'static, Result<()>> {
 async fn run_server(mut args: ServerArgs) -> Result<()> {
     args.node_monitor.validate()?;
     let installed = InstalledServer::open(&mut args)?;
+    // This replaces the http URL that an earlier version has stored.
+    let listen = Some(args.member.listen_client).filter(|listen| listen.port() != 0);
+    let advertised = &mut args.member.advertise_client_url;
+    *advertised = advertised
+        .take()
+        .or(listen.map(|listen| format!("https://{listen}")));
     // This may wait for DNS, so it comes before the watchdog starts.
     args.api_servers = sort_local_first(args.api_servers, args.listen_api);
     let supersession = installed.as_ref().map(|server| server.supersession.clone());
@@ -96,6 +102,9 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
         .map(ServerBackups::new)
         .transpose()?
         .map(Arc::new);
+    if let Err(error) = restrict_access(&store_config.data_dir) {
+        tracing::warn!("other users of this host may be able to read Secrets: {error:#}");
+    }
     let (store_runtime, store) = StoreRuntime::start(store_config).await?;
     let collector = Collector {
         args: &args,

@@ -432,7 +432,12 @@ fn peer_tls(
         pem_flag(flags, "peer-cert-file"),
         pem_flag(flags, "peer-key-file"),
     ) {
-        (Some(ca), Some(cert), Some(key)) => Ok(Some(PeerTls { ca, cert, key })),
+        (Some(ca), Some(cert), Some(key)) => Ok(Some(PeerTls {
+            ca,
+            cert,
+            key,
+            group: None,
+        })),
         _ => Err(FlagError::Conflict(
             "https peer URLs need --peer-trusted-ca-file, --peer-cert-file and --peer-key-file"
                 .into(),

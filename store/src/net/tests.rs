@@ -116,6 +116,7 @@ fn member_tls() -> (PeerTls, String) {
         .push(rcgen::DnType::CommonName, "member");
     let cert = params.signed_by(&key, &ca).unwrap();
     let tls = PeerTls {
+        group: None,
         ca: ca.pem().into_bytes().into(),
         cert: cert.pem().into_bytes().into(),
         key: key.serialize_pem().into_bytes().into(),

@@ -89,6 +89,8 @@ pub struct TlsOptions {
     pub key: Pem,
     /// If set, clients must present a certificate issued by one of these CAs.
     pub client_ca: Option<Pem>,
+    /// If set, those certificates must have this organization.
+    pub client_group: Option<&'static str>,
     pub versions: TlsVersions,
     /// Allowed cipher suites by IANA name; empty means all secure suites. TLS 1.3 suites are always
     /// enabled.
@@ -102,6 +104,7 @@ impl TlsOptions {
             cert: cert.into(),
             key: key.into(),
             client_ca: None,
+            client_group: None,
             versions: TlsVersions::default(),
             ciphers: Vec::new(),
         }
@@ -135,12 +138,18 @@ pub struct PeerTls {
     pub cert: Pem,
     /// The private key for `cert`.
     pub key: Pem,
+    /// The organization that marks a member's certificate, if `ca` also signs others.
+    pub group: Option<&'static str>,
 }
 
 impl PeerTls {
     /// Returns the TLS settings for the peer listener.
     pub fn server_options(&self) -> TlsOptions {
-        TlsOptions::new(self.cert.clone(), self.key.clone()).with_client_ca(self.ca.clone())
+        TlsOptions {
+            client_ca: Some(self.ca.clone()),
+            client_group: self.group,
+            ..TlsOptions::new(self.cert.clone(), self.key.clone())
+        }
     }
 
     fn files(&self) -> Vec<PathBuf> {
@@ -347,7 +356,8 @@ fn server_config(options: &TlsOptions, alpn: &[&[u8]]) -> Result<ServerConfig, S
     let builder = match &options.client_ca {
         None => builder.with_no_client_auth(),
         Some(pem) => {
-            let verifier = load_ca(pem, provider)?.clients(true);
+            let trusted = load_ca(pem, provider)?.with_group(options.client_group);
+            let verifier = trusted.clients(true);
             builder.with_client_cert_verifier(
                 verifier.map_err(|e| tls_error("trusted CA")(e.to_string()))?,
             )
@@ -365,6 +375,7 @@ fn client_config(tls: &PeerTls) -> Result<ClientConfig, StoreError> {
     let key = load_key(&tls.key)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = load_ca(&tls.ca, Arc::clone(&provider))?
+        .with_group(tls.group)
         .servers()
         .map_err(|e| tls_error("trusted CA")(e.to_string()))?;
     let mut config = ClientConfig::builder_with_provider(provider)

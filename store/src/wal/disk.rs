@@ -2,6 +2,7 @@
 //! files.
 
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -194,7 +195,8 @@ fn create_dir_with_sync(
         };
     }
     create_dir_with_sync(parent, sync)?;
-    match std::fs::create_dir(dir) {
+    // As in etcd, only the owner can read a member's data.
+    match std::fs::DirBuilder::new().mode(0o700).create(dir) {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
         _ => {}
     }

@@ -53,6 +53,7 @@ impl CertFiles {
 
     fn peer_tls(&self) -> PeerTls {
         PeerTls {
+            group: None,
             ca: self.pem("ca.crt"),
             cert: self.pem("peer.crt"),
             key: self.pem("peer.key"),

@@ -10,16 +10,53 @@ use clap::Args;
 use kontiki_proto::client::ClientTls;
 use kontiki_store::snapshot::fetch::RemoteStore;
 
-use super::select::announce_default_store;
-use crate::host::files::read_file;
+use super::select::{announce_default_store, up_data_dir, up_store_addresses};
+use crate::host::address::host_port;
+use crate::host::files::{read_file, write_private};
+use crate::host::paths::PKI_DIR;
+use crate::pki::leaf::{CertFiles, LeafCert};
 
-const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+/// The name of the file that [`write_variables`] writes.
+const VARIABLES_FILE: &str = "etcdctl.sh";
+
+/// Writes the script in `dir` that points etcdctl at a store.
+pub fn write_variables(dir: &Path, endpoints: &str, ca: &Path, client: &CertFiles) -> Result<()> {
+    let variables = [
+        ("ENDPOINTS", Path::new(endpoints)),
+        ("CACERT", ca),
+        ("CERT", client.cert.as_path()),
+        ("KEY", client.key.as_path()),
+    ];
+    let lines = variables.map(|(name, value)| {
+        format!(
+            "export ETCDCTL_{name}='{}'\n",
+            value.display().to_string().replace('\'', r"'\''")
+        )
+    });
+    write_private(&dir.join(VARIABLES_FILE), &lines.concat())
+}
+
+/// Returns the `https` URLs and the administrator's credentials, if all `endpoints` belong to the
+/// running `kontiki up`.
+fn access_to_up(endpoints: &[String]) -> Result<Option<(Vec<String>, ClientTls)>> {
+    let dir = up_data_dir();
+    let own = up_store_addresses();
+    let addresses = endpoints.iter().map(|url| host_port(url));
+    let addresses = Vec::from_iter(addresses.map(|addr| addr.replace("localhost:", "127.0.0.1:")));
+    if !addresses.iter().all(|addr| own.contains(addr)) || !dir.join(VARIABLES_FILE).exists() {
+        return Ok(None);
+    }
+    let urls = addresses.iter().map(|addr| format!("https://{addr}"));
+    let tls = LeafCert::ADMIN.client_tls(&dir.join(PKI_DIR))?;
+    Ok(Some((urls.collect(), tls)))
+}
 
 /// The endpoints of a store and the credentials for it.
 #[derive(Debug, Args)]
 pub struct RemoteArgs {
     /// Comma-separated store endpoints (HOST:PORT or URL). If one fails, the next is tried
-    /// [default: http://127.0.0.1:2379]
+    /// [default: 127.0.0.1:2379]
     #[arg(
         long,
         global = true,
@@ -36,7 +73,8 @@ pub struct RemoteArgs {
 /// The TLS and authentication flags for a store.
 #[derive(Debug, Default, Args)]
 pub struct Credentials {
-    /// CA certificate that verifies the store's TLS certificate (PEM). Required for https
+    /// CA certificate that verifies the store's TLS certificate (PEM). Required for https,
+    /// except for the store of `kontiki up`
     #[arg(
         long,
         global = true,
@@ -111,6 +149,17 @@ impl Credentials {
         let ca = non_empty_path(self.cacert.as_ref());
         let cert = non_empty_path(self.cert.as_ref());
         let key = non_empty_path(self.key.as_ref());
+        let user = self.resolve_user(std::env::var("ETCDCTL_USER").ok())?;
+        if ca.is_none()
+            && cert.is_none()
+            && let Some((endpoints, tls)) = access_to_up(endpoints)?
+        {
+            return Ok(RemoteStore {
+                endpoints,
+                tls: Some(tls),
+                user,
+            });
+        }
         // Choose the scheme for an address that has none, as etcdctl does.
         let scheme = if ca.is_some() || cert.is_some() {
             "https"
@@ -143,7 +192,7 @@ impl Credentials {
         Ok(RemoteStore {
             endpoints,
             tls,
-            user: self.resolve_user(std::env::var("ETCDCTL_USER").ok())?,
+            user,
         })
     }
 

@@ -141,8 +141,7 @@ impl KubeArgs {
 /// Says that a command uses the store at the default `endpoint`, if other commands would use
 /// another cluster.
 pub(super) fn announce_default_store(endpoint: &str) {
-    let port = running_up().and_then(|state| state["servers"][0]["client"].as_u64());
-    let up = port.map(|port| format!("127.0.0.1:{port}"));
+    let up = up_store_addresses().into_iter().next();
     let shell = KubeArgs::default();
     let advice = match (up, shell.peek()) {
         (Some(up), _) if !endpoint.ends_with(&up) => format!("`kontiki up`, add --endpoints {up}"),
@@ -195,4 +194,13 @@ fn running_up() -> Option<Value> {
     let text = std::fs::read(up_data_dir().join("up.json")).ok()?;
     let state: Value = serde_json::from_slice(&text).ok()?;
     (state["supervisor"] != 0).then_some(state)
+}
+
+/// Returns the addresses of the store's client ports, if the cluster of `kontiki up` is running.
+pub(super) fn up_store_addresses() -> Vec<String> {
+    let state = running_up().unwrap_or_default();
+    let servers = state["servers"].as_array().into_iter().flatten();
+    servers
+        .map(|server| format!("127.0.0.1:{}", server["client"]))
+        .collect()
 }

@@ -73,9 +73,9 @@ pub struct MemberArgs {
     #[arg(help_heading = heading::STORE)]
     pub(crate) heartbeat_interval: u64,
 
-    /// Serve etcd clients over TLS with --cert, and require client certificates signed by --ca
+    /// Always on: etcd clients need TLS, and a certificate from --ca in the group system:masters
     #[arg(long, help_heading = heading::STORE)]
-    pub(crate) client_tls: bool,
+    pub client_tls: bool,
 
     /// Time without a leader after which a member starts an election. A bare number is in
     /// milliseconds

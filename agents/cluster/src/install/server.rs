@@ -366,23 +366,11 @@ fn write_client_configs(
     args: &ServerArgs,
     dir: &Path,
 ) -> Result<()> {
-    let store = LeafCert::STORE.files(dir);
-    let endpoint = local_url("https", args.member.listen_client).into();
-    let variables = [
-        ("ENDPOINTS", endpoint),
-        ("CACERT", LeafCert::STORE.ca_file(dir)),
-        ("CERT", store.cert),
-        ("KEY", store.key),
-    ];
-    let lines = variables.map(|(name, value)| {
-        format!(
-            "export ETCDCTL_{name}='{}'\n",
-            value.display().to_string().replace('\'', r"'\''")
-        )
-    });
-    write_private(
-        &installer.file.path.with_file_name("etcdctl.sh"),
-        &lines.concat(),
+    crate::client::etcd::write_variables(
+        &installer.file.path.with_file_name(""),
+        &local_url("https", args.member.listen_client),
+        &LeafCert::STORE.ca_file(dir),
+        &LeafCert::STORE.files(dir),
     )?;
     if args.machine.witness {
         return Ok(());

@@ -11,7 +11,7 @@ use kontiki_apiserver::CaKeyCipher;
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::revocation::RevokedKeys;
-use kontiki_store::config::{PeerTls, Pem, StoreConfig, TlsOptions};
+use kontiki_store::config::{PeerTls, Pem, StoreConfig};
 use tokio::sync::watch;
 
 use super::records::Records;
@@ -235,7 +235,6 @@ impl InstalledServer {
             cert: args.tls.cert,
             key: args.tls.key,
         } = LeafCert::API.files(&installed.dir);
-        args.member.client_tls = true;
         args.member
             .advertise_client_url
             .get_or_insert_with(|| installed.client_url.clone());
@@ -271,10 +270,10 @@ impl InstalledServer {
                 ca: Pem::File(leaf.ca_file(&self.dir)),
                 cert: Pem::File(cert),
                 key: Pem::File(key),
+                group: None,
             }
         };
-        let PeerTls { ca, cert, key } = tls_for(LeafCert::STORE);
-        config.client_tls = Some(TlsOptions::new(cert, key).with_client_ca(ca));
+        config.client_tls = Some(tls_for(LeafCert::STORE).server_options());
         config.peer_tls = Some(tls_for(LeafCert::PEER));
         config.revoked_keys = self.revoked_keys.clone();
     }

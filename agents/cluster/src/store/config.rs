@@ -1,19 +1,23 @@
 //! Builds the configuration of a server's store member from the server's flags.
 
+use std::fs::Permissions;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use kontiki_base::env::Env;
 use kontiki_store::auth::AuthOptions;
-use kontiki_store::config::{ListenUrl, PeerTls, Pem, StoreConfig, TlsOptions};
+use kontiki_store::config::{ListenUrl, PeerTls, Pem, StoreConfig};
 use kontiki_store::raft::node::Timings;
 
 use crate::config::server::{InitialClusterState, MemberArgs};
 use crate::config::tls::TlsArgs;
 use crate::host::address;
 use crate::host::paths::STORE_DIR;
+use crate::pki::profile::MASTERS_GROUP;
 
 /// Returns this member's address in `--initial-cluster`.
 pub(crate) fn initial_peer_address(args: &MemberArgs) -> Option<SocketAddr> {
@@ -39,14 +43,21 @@ pub fn member_config(args: &MemberArgs, tls: &TlsArgs, env: Arc<dyn Env>) -> Res
     let list = args.initial_cluster.join(",");
     let initial_cluster = kontiki_store::flags::value::parse_members(&list)
         .map_err(|reason| anyhow::anyhow!("--initial-cluster: {reason}"))?;
-    let https = initial_cluster
-        .iter()
-        .flat_map(|(_, urls)| urls)
-        .any(|url| url.starts_with("https://"));
-    let file = |path: &std::path::Path| Pem::File(path.to_owned());
-    let ca = file(&tls.ca);
-    let cert = file(&tls.cert);
-    let key = file(&tls.key);
+    let mut peer_urls = initial_cluster.iter().flat_map(|(_, urls)| urls);
+    if let Some(url) = peer_urls.find(|url| !url.starts_with("https://")) {
+        anyhow::bail!(
+            "--initial-cluster: {url} would let anybody write to the store: use https://. In a \
+             running cluster, first change the URL with `kontiki member update`"
+        );
+    }
+    let file = |path: &Path| Pem::File(path.to_owned());
+    // `--ca` also signs the certificates of nodes and users.
+    let store_tls = PeerTls {
+        ca: file(&tls.ca),
+        cert: file(&tls.cert),
+        key: file(&tls.key),
+        group: Some(MASTERS_GROUP),
+    };
     let min_election_timeout = Duration::from_millis(args.election_timeout);
     let timings = Timings {
         heartbeat: Duration::from_millis(args.heartbeat_interval),
@@ -57,17 +68,15 @@ pub fn member_config(args: &MemberArgs, tls: &TlsArgs, env: Arc<dyn Env>) -> Res
         name: args.name.clone(),
         listen_clients: vec![ListenUrl {
             addr: args.listen_client,
-            tls: args.client_tls,
+            tls: true,
         }],
         advertise_client_urls: args.advertise_client_url.iter().cloned().collect(),
         listen_peer: peer_listen_address(args),
         initial_cluster,
         cluster_token: args.initial_cluster_token.clone(),
         join: args.initial_cluster_state == InitialClusterState::Existing,
-        client_tls: args
-            .client_tls
-            .then(|| TlsOptions::new(cert.clone(), key.clone()).with_client_ca(ca.clone())),
-        peer_tls: https.then_some(PeerTls { ca, cert, key }),
+        client_tls: Some(store_tls.server_options()),
+        peer_tls: Some(store_tls),
         timings,
         auth: AuthOptions {
             token: args.auth_token.clone(),
@@ -77,4 +86,14 @@ pub fn member_config(args: &MemberArgs, tls: &TlsArgs, env: Arc<dyn Env>) -> Res
         },
         ..StoreConfig::single_node(&args.name, args.data_dir.join(STORE_DIR), env)
     })
+}
+
+/// Closes an existing store's directory to other users. Earlier versions created it readable.
+pub fn restrict_access(dir: &Path) -> Result<()> {
+    let metadata = dir.metadata();
+    if metadata.is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0) {
+        std::fs::set_permissions(dir, Permissions::from_mode(0o700))
+            .with_context(|| format!("cannot restrict access to {}", dir.display()))?;
+    }
+    Ok(())
 }

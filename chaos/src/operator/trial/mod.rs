@@ -233,7 +233,7 @@ impl<'a> Trial<'a> {
             client,
             steps,
             operator,
-            mirror: Mirror::new(cluster.store)?,
+            mirror: Mirror::new(cluster)?,
             active_faults: Vec::new(),
             start_at: Some(Instant::now()),
             has_called: false,

@@ -44,7 +44,7 @@ use super::system::run_scope::RunScope;
 use super::system::watchdog::Watchdog;
 use crate::HarnessConfig;
 use crate::history::NodeRecord;
-use crate::load::dial::{ClusterWallClock, ServerPort};
+use crate::load::dial::{ClusterWallClock, ServerPort, TlsCredentials};
 use crate::load::rest::ServerClient;
 use crate::plan::fault::{Dependency, Fault, Unsynced};
 use crate::plan::{self, Plan, Topology};
@@ -414,7 +414,7 @@ impl LocalCluster {
         } else {
             let cluster = self.without_install()?;
             let advertised = vec![
-                flag("advertise-client-url", format!("http://{client}")),
+                flag("advertise-client-url", format!("https://{client}")),
                 cluster.endpoints_flag(),
             ];
             [
@@ -529,16 +529,22 @@ impl LocalCluster {
             .chain(self.lost_servers.iter().map(|lost| &lost.host))
     }
 
+    /// A cluster that is not installed has one CA for the API and the store.
+    pub(crate) fn store_credentials(&self) -> TlsCredentials {
+        self.credentials.for_listener(if self.installed {
+            Listener::STORE
+        } else {
+            Listener::API
+        })
+    }
+
     /// Returns the etcd endpoint of each member.
     pub(crate) fn store_ports(&self) -> Vec<ServerPort> {
-        let credentials = self
-            .installed
-            .then(|| self.credentials.for_listener(Listener::STORE));
         self.servers
             .iter()
             .map(|server| ServerPort {
                 address: server.client.to_string(),
-                credentials: credentials.clone(),
+                credentials: Some(self.store_credentials()),
             })
             .collect()
     }

@@ -144,6 +144,8 @@ impl StaticCluster {
             "server".into(),
             flag("initial-cluster", join_list(members)),
             flag("api-servers", urls.join(",")),
+            // Earlier releases would serve plaintext without it.
+            "--client-tls".into(),
         ];
         command.extend(self.tls_flags(cert_name, &subject)?);
         Ok(command)

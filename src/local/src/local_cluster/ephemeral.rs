@@ -20,7 +20,7 @@ pub struct EphemeralCluster {
     dir: TempDir,
     /// The address of the Kubernetes API.
     pub api: SocketAddr,
-    /// The address of the store's plaintext etcd port.
+    /// The address of the store's etcd port.
     pub store: SocketAddr,
     pub ca_pem: Vec<u8>,
     /// The certificate and key of an administrator.

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use kontiki_cluster::host::files::read_file;
 use kontiki_control::cluster_network::ClusterNetwork;
+use kontiki_proto::client::ClientTls;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
@@ -167,6 +169,15 @@ impl Layout {
     /// Returns the directory of the CA and the certificates that it issued.
     pub(crate) fn pki_dir(&self) -> PathBuf {
         self.dir.join("pki")
+    }
+
+    /// Reads the CA and the administrator's certificate, for the API and the store.
+    pub fn admin_tls(&self) -> Result<ClientTls> {
+        let read = |name: &str| read_file(&self.pki_dir().join(name));
+        Ok(ClientTls {
+            ca_pem: read("ca.crt")?,
+            identity: Some((read("admin.crt")?, read("admin.key")?)),
+        })
     }
 
     /// Returns the log file of the process `name`.

@@ -42,14 +42,9 @@ impl ReadyReport {
             "  Kubernetes  https://{} (load balancer for all servers)",
             state.forward
         );
-        let scheme = if state.sandbox.is_some() {
-            "https"
-        } else {
-            "http"
-        };
         for server in &state.servers {
             println!(
-                "  {:<11} https://127.0.0.1:{}  etcd {scheme}://127.0.0.1:{}  context \
+                "  {:<11} https://127.0.0.1:{}  etcd https://127.0.0.1:{}  context \
                  {DEFAULT_CONTEXT}-{}",
                 server.name, server.api, server.client, server.name
             );
@@ -63,6 +58,7 @@ impl ReadyReport {
             "  try         kubectl --kubeconfig {}{context} get nodes -o wide",
             layout.kubeconfig().display()
         );
+        println!("  etcdctl     . {}/etcdctl.sh", layout.dir.display());
         println!(
             "  stop        kontiki down --data-dir {}",
             layout.dir.display()

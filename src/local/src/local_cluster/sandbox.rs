@@ -43,8 +43,7 @@ impl SimulatedNode {
 
 impl Sandbox {
     pub(super) fn server_flags(&self) -> Vec<String> {
-        // Without TLS, any local user could read the Secrets from the store.
-        let mut flags = Vec::from(["--sandbox", "--client-tls"].map(String::from));
+        let mut flags = vec!["--sandbox".to_owned()];
         // The other nodes must keep their pods although they send no heartbeats.
         if self.has_other_nodes {
             let periods = ["--node-suspicion-period", "--node-monitor-grace-period"];

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::LocalBoxFuture;
+use kontiki_cluster::client::etcd::write_variables;
 use kontiki_control::plural::counted;
 use nix::sys::signal::Signal;
 
@@ -227,7 +228,11 @@ async fn serve(
     let dns = dns.map(tokio::spawn);
     let planner = Planner::new(args, layout, &state, testbed, otlp)?;
     let ca = &planner.cluster.ca;
-    kubeconfig::write(layout, &state, ca, &issue_admin(ca)?)?;
+    let admin = issue_admin(ca)?;
+    kubeconfig::write(layout, &state, ca, &admin)?;
+    // One endpoint, because `etcdctl snapshot save` accepts no more.
+    let store = format!("https://{}", planner.cluster.servers[0].client);
+    write_variables(&layout.dir, &store, &ca.ca_cert(), &admin)?;
     let state_file = StateFile::new(layout.clone(), state.clone());
     let pool = node_pool::NodePool::open(layout, &state_file, testbed, planner.spare_nodes()?)?;
     let [servers, agents] =

@@ -43,7 +43,7 @@ enum Subject {
     ///
     /// Examples:
     ///
-    ///   kontiki why leader --endpoints http://10.0.0.1:2379
+    ///   kontiki why leader --endpoints 10.0.0.1:2379
     ///   kontiki why leader --last 0 -o json | jq '.elections[] | {term, cause, leaderless_ms}'
     #[command(verbatim_doc_comment)]
     Leader(leader::LeaderArgs),

@@ -25,6 +25,7 @@ impl PartialFile {
             .create(true)
             .truncate(false)
             .write(true)
+            .mode(0o600)
             .open(&temp_path)
             .map_err(io_error("create", &temp_path))?;
         // Two processes that save to the same file would interleave their data.

@@ -15,6 +15,7 @@ use kontiki_cluster::client::select::KubeArgs;
 use kontiki_control::quantity;
 use kontiki_local::local_cluster::layout::Layout;
 use kontiki_local::local_cluster::readiness::is_ready;
+use kontiki_proto::client::{ClientTls, endpoint};
 use kontiki_proto::etcd::etcdserverpb::StatusRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use nix::sys::signal::{Signal, kill};
@@ -433,6 +434,7 @@ impl ScaleDemo {
 }
 
 async fn kill_leader(layout: &Layout) -> Result<()> {
+    let tls = layout.admin_tls()?;
     let deadline = Instant::now() + STEP_TIMEOUT;
     while Instant::now() < deadline {
         for server in layout
@@ -441,7 +443,7 @@ async fn kill_leader(layout: &Layout) -> Result<()> {
             .flat_map(|state| &state.servers)
             .filter(|server| server.pid > 0)
         {
-            if is_leader(server.client).await.unwrap_or(false) {
+            if is_leader(server.client, &tls).await.unwrap_or(false) {
                 return kill(Pid::from_raw(server.pid), Signal::SIGKILL)
                     .context("cannot kill the leader");
             }
@@ -451,9 +453,9 @@ async fn kill_leader(layout: &Layout) -> Result<()> {
     bail!("cannot find the leader")
 }
 
-async fn is_leader(port: u16) -> Result<bool> {
-    let status = MaintenanceClient::connect(format!("http://127.0.0.1:{port}"))
-        .await?
+async fn is_leader(port: u16, tls: &ClientTls) -> Result<bool> {
+    let store = endpoint(&format!("https://127.0.0.1:{port}"), Some(tls))?;
+    let status = MaintenanceClient::new(store.connect().await?)
         .status(StatusRequest {})
         .await?
         .into_inner();

@@ -21,7 +21,9 @@ use kontiki_local::launch::cluster::{
     ServerAddresses, StaticCluster, flag, server_flags, server_name,
 };
 use kontiki_local::launch::wait::retry;
-use kontiki_proto::client::ClientTls;
+use kontiki_proto::client::{ClientTls, endpoint};
+use kontiki_proto::etcd::etcdserverpb::StatusRequest;
+use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use serde_json::{Value, json};
 
 use crate::process::cgroup::MemoryCgroup;
@@ -240,7 +242,12 @@ impl Servers {
     /// Kills the Kontiki server that is the Raft leader, with SIGKILL.
     pub(super) async fn kill_leader(&mut self) -> Result<()> {
         for member in &self.members {
-            let status = store_cluster::member_status(member.addresses.client).await?;
+            let url = format!("https://{}", member.addresses.client);
+            let store = endpoint(&url, Some(&self.admin_tls()?))?.connect_lazy();
+            let status = MaintenanceClient::new(store).status(StatusRequest {}).await;
+            let status = status
+                .with_context(|| format!("cannot get the status of {url}"))?
+                .into_inner();
             if status
                 .header
                 .is_some_and(|header| header.member_id == status.leader)
@@ -356,12 +363,15 @@ impl Servers {
         Ok(path)
     }
 
-    fn client(&self, urls: Vec<String>) -> Result<KubeClient> {
-        let tls = ClientTls {
+    fn admin_tls(&self) -> Result<ClientTls> {
+        Ok(ClientTls {
             ca_pem: read_file(&self.ca)?,
             identity: Some((read_file(&self.files.cert)?, read_file(&self.files.key)?)),
-        };
-        KubeClient::for_servers(urls, &tls)
+        })
+    }
+
+    fn client(&self, urls: Vec<String>) -> Result<KubeClient> {
+        KubeClient::for_servers(urls, &self.admin_tls()?)
     }
 
     fn spawn(&self, name: &str, mut command: Command) -> Result<Child> {

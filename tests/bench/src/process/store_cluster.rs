@@ -221,7 +221,7 @@ async fn linearizable_read(endpoint: SocketAddr) -> Result<()> {
 }
 
 /// Calls a member's `Maintenance.Status`.
-pub(crate) async fn member_status(endpoint: SocketAddr) -> Result<pb::StatusResponse> {
+async fn member_status(endpoint: SocketAddr) -> Result<pb::StatusResponse> {
     let response = MaintenanceClient::new(connect(endpoint).await?)
         .status(pb::StatusRequest::default())
         .await;
