@@ -107,8 +107,12 @@ async fn remove_machine(name: &str, kube: &KubeArgs) -> Result<()> {
                 removed.role
             ),
             None if Role::from_name(&removed.role) == Some(Role::User) => {
-                println!("removed user {name}, and revoked its key and its token")
+                println!("removed user {name}, and revoked its key and its tokens")
             }
+            None if Role::from_name(&removed.role) == Some(Role::Admin) => println!(
+                "removed admin {name}, and revoked its key, the tokens that it created, and all \
+                 admin and server tokens"
+            ),
             None => println!(
                 "removed {} {name}, and revoked its key. If its join token has not expired, \
                  revoke that with `kontiki token revoke {}`",

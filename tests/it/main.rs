@@ -45,6 +45,7 @@ mod pages;
 mod pod_certificates;
 mod recovery;
 mod registries;
+mod removal;
 mod retried_creates;
 mod sdk;
 mod services;

@@ -467,8 +467,13 @@ fn print_join_commands(
     ] {
         lines.push(format!(
             "\nOn {target}:\n  {}",
-            JoinToken::new(&installed.cas(), role, unix_now() + TOKEN_TTL_HOURS * 3_600)?
-                .join_command(api)
+            JoinToken::initial(
+                &installed.cas(),
+                role,
+                unix_now() + TOKEN_TTL_HOURS * 3_600,
+                &installed.cluster_token
+            )?
+            .join_command(api)
         ));
         if role == Role::Server && !flags.is_empty() {
             lines.push(format!(

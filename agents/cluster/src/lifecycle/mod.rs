@@ -7,6 +7,7 @@
 //! - `ca_store`: the CAs in the store, whose keys may be encrypted.
 //! - `witness_certs`: the certificates of a witness that has no CA keys.
 //! - `revocation`: revokes the keys of removed machines and logins.
+//! - `tokens`: revokes the join tokens that a removed login may still have.
 //! - `membership`: adds, promotes, moves and removes Raft members.
 //! - `ca_rotation`: replaces the CAs step by step.
 //! - `supersession`: stops a server whose cluster was recovered without it.
@@ -27,6 +28,7 @@ pub mod records;
 pub mod revocation;
 pub mod service;
 pub mod supersession;
+mod tokens;
 pub mod uninstall;
 pub mod upgrade;
 pub mod witness_certs;

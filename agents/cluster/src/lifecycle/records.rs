@@ -34,6 +34,10 @@ pub(super) const IDENTITIES_PREFIX: &str = "/kontiki/holders/";
 pub(super) const NODES_PREFIX: &str = "/kontiki/holders/agent/";
 /// Followed by a token ID. Each value is the time of revocation, in seconds since the epoch.
 pub(super) const REVOKED_PREFIX: &str = "/kontiki/revoked/";
+/// Followed by a token ID. Each value says who created that token.
+pub(super) const TOKENS_PREFIX: &str = "/kontiki/tokens/";
+/// Followed by `ROLE/NAME`. Each value revokes the earlier tokens of a removed login.
+pub(super) const REMOVED_LOGINS_PREFIX: &str = "/kontiki/removed-logins/";
 /// Followed by a key ID. Each value is a [`RevokedKey`].
 pub(super) const REVOKED_KEYS_PREFIX: &str = "/kontiki/revoked-keys/";
 /// Followed by an epoch's number, so that a restored cluster does not continue an old upgrade.

@@ -227,7 +227,7 @@ async fn clean_up(records: &Records) -> Result<(), KvError> {
             records.delete(stored.key).await?;
         }
     }
-    Ok(())
+    super::tokens::delete_expired(records).await
 }
 
 /// Keeps the revocations current, forever.

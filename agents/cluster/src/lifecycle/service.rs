@@ -24,7 +24,7 @@ use super::records::{
 };
 use super::upgrade::{Sicknesses, find_sick_members};
 use super::witness_certs::VerifiedRequest;
-use super::{ca_rotation, revocation};
+use super::{ca_rotation, revocation, tokens};
 use crate::config::machine::MAX_LIFETIME_SECS;
 use crate::config::settings;
 use crate::host::address::{host_port, validate_name};
@@ -211,6 +211,10 @@ impl MachinesService {
         token
             .authorize(&self.installed.cas(), role, unix_now())
             .map_err(|error| denied(&error.to_string()))?;
+        let is_revoked = tokens::is_revoked_by_removal(&self.records, &self.installed, &token);
+        if is_revoked.await.map_err(unavailable)? {
+            return Err(denied("the token was revoked when a login was removed"));
+        }
         match self
             .records
             .get::<i64>(&format!("{REVOKED_PREFIX}{}", token.id))
@@ -273,7 +277,11 @@ impl MachinesService {
         let Some(record) = record.map_err(unavailable)?.map(|stored| stored.value) else {
             return Ok(());
         };
-        // A user could otherwise log in again with the same token.
+        if let Some(role) = Role::from_name(role).filter(|role| *role != Role::Agent) {
+            let recorded = tokens::record_removal(&self.records, &self.installed, role, name);
+            recorded.await.map_err(unavailable)?;
+        }
+        // Servers of earlier versions know only this kind of revocation.
         if let Some(token) = record.token {
             self.revoke_token_id(token).await?;
         }
@@ -656,6 +664,7 @@ impl Machines for MachinesService {
     }
 
     async fn create_token(&self, request: Request<pb::CreateTokenRequest>) -> RpcResult<pb::Token> {
+        let creator = user_name(&request).unwrap_or_default();
         let request = require_admin(request)?;
         if !(1..=MAX_LIFETIME_SECS).contains(&request.seconds) {
             return Err(invalid(format!(
@@ -683,6 +692,8 @@ impl Machines for MachinesService {
             }
         }
         .map_err(internal)?;
+        let recorded = tokens::record_creation(&self.records, &token, creator);
+        recorded.await.map_err(unavailable)?;
         Ok(Response::new(pb::Token {
             text: token.to_string(),
         }))

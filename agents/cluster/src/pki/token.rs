@@ -2,8 +2,8 @@
 //! time, an ID, and a MAC over these and the role. A token of the role `user` ends with its
 //! [`Grant`] as JSON, which the MAC covers too.
 //!
-//! The MAC key is derived from the API CA's key, so tokens can be created before the cluster runs,
-//! and only revoked tokens are stored.
+//! The MAC key is derived from the API CA's key, so tokens can be created before the cluster runs.
+//! The store never holds a token itself.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::ValueEnum;
-use ring::{hkdf, hmac};
+use ring::{digest, hkdf, hmac};
 use serde::{Deserialize, Serialize};
 
 use super::ca::{CaKind, CaSet};
@@ -92,7 +92,7 @@ impl fmt::Display for Role {
 pub struct JoinToken {
     role: Role,
     pub pin: CaPin,
-    expires: i64,
+    pub(crate) expires: i64,
     pub id: u64,
     mac: [u8; 32],
     /// The encoded [`Grant`]. Empty unless the role is `user`.
@@ -108,14 +108,59 @@ fn mac_key(cas: &CaSet) -> Result<hmac::Key> {
         .into())
 }
 
+fn random_id() -> Result<u64> {
+    Ok(u64::from_be_bytes(random_bytes()?))
+}
+
+fn initial_id(role: Role, cluster_token: &str) -> u64 {
+    let hash = digest::digest(
+        &digest::SHA256,
+        format!("{role} {cluster_token}").as_bytes(),
+    );
+    let bytes = hash.as_ref().iter().take(8);
+    bytes.fold(0, |id, byte| (id << 8) | u64::from(*byte))
+}
+
 impl JoinToken {
     pub(crate) fn new(cas: &CaSet, role: Role, expires: i64) -> Result<Self> {
-        Self::sign(cas, role, Vec::new(), expires)
+        Self::sign(cas, role, Vec::new(), expires, random_id()?)
+    }
+
+    /// Creates one of the tokens that the installation of a new or restored cluster prints.
+    pub(crate) fn initial(
+        cas: &CaSet,
+        role: Role,
+        expires: i64,
+        cluster_token: &str,
+    ) -> Result<Self> {
+        Self::sign(
+            cas,
+            role,
+            Vec::new(),
+            expires,
+            initial_id(role, cluster_token),
+        )
+    }
+
+    /// Returns whether [`Self::initial`] made the token for this cluster, and not for one from which
+    /// it was restored.
+    pub(crate) fn is_initial(&self, cluster_token: &str) -> bool {
+        self.id == initial_id(self.role, cluster_token)
+    }
+
+    pub(crate) fn grants(&self, role: Role) -> bool {
+        self.role == role || self.role == Role::Server && role != Role::User
     }
 
     /// Creates a token of the role `user`.
     pub(crate) fn for_user(cas: &CaSet, grant: &Grant, expires: i64) -> Result<Self> {
-        Self::sign(cas, Role::User, serde_json::to_vec(grant)?, expires)
+        Self::sign(
+            cas,
+            Role::User,
+            serde_json::to_vec(grant)?,
+            expires,
+            random_id()?,
+        )
     }
 
     /// Returns the identity that the token grants, if its role is `user`.
@@ -123,12 +168,12 @@ impl JoinToken {
         serde_json::from_slice(&self.grant).ok()
     }
 
-    fn sign(cas: &CaSet, role: Role, grant: Vec<u8>, expires: i64) -> Result<Self> {
+    fn sign(cas: &CaSet, role: Role, grant: Vec<u8>, expires: i64, id: u64) -> Result<Self> {
         let token = Self {
             role,
             pin: CaPin::from_pem(cas.cert(CaKind::Api))?,
             expires,
-            id: u64::from_be_bytes(random_bytes()?),
+            id,
             mac: [0; 32],
             grant,
         };
@@ -171,7 +216,7 @@ impl JoinToken {
     pub(crate) fn authorize(&self, cas: &CaSet, role: Role, now: i64) -> Result<()> {
         self.verify(cas)?;
         ensure!(
-            self.role == role || self.role == Role::Server && role != Role::User,
+            self.grants(role),
             "the token is for the role {}, not {role}",
             self.role
         );

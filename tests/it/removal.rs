@@ -1,0 +1,53 @@
+//! Tests that `kontiki machine remove` leaves nothing with which a login or a node can go on.
+
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use kontiki_tests::machine::Machine;
+
+use crate::machines::{SERVER_PKI, assert_fails_with, join_commands};
+
+const REVOKED: &str = "the token was revoked";
+
+#[test]
+fn removed_login_cannot_return_with_any_earlier_token() {
+    let [mut c1, mut restored, laptop] = [("c1", 1), ("restored", 2), ("laptop", 3)]
+        .map(|(name, n)| Machine::new(name, &format!("127.25.71.{n}")));
+    let [server, _, admin] = join_commands(&c1.install("kontiki server install").expect_ok());
+    let token = |machine: &Machine, args: &str| {
+        let line = format!("kontiki token create {args}");
+        machine.run(&line).expect_ok()
+    };
+    let [first, second, of_joe] =
+        ["jane", "jane", "joe"].map(|name| token(&c1, &format!("user --name {name}")));
+    laptop.run(&first).expect_ok();
+    c1.run("kontiki machine remove jane").expect_ok();
+    assert_fails_with(laptop.run(&second), REVOKED);
+
+    laptop.run(&format!("{admin} --name ann")).expect_ok();
+    let spare = token(&c1, "admin");
+    let made_by_ann = token(&laptop, "user --name helper --group ops");
+    c1.run("kontiki machine remove ann").expect_ok();
+    let server_token = server.rsplit(' ').next().unwrap();
+    let as_server = format!("kontiki login {} --token {server_token}", c1.api_addr());
+    for login in [&admin, &spare, &as_server] {
+        assert_fails_with(laptop.run(&format!("{login} --name other")), REVOKED);
+    }
+    assert_fails_with(laptop.run(&made_by_ann), REVOKED);
+    for login in [of_joe, token(&c1, "user --name jane"), token(&c1, "admin")] {
+        laptop.run(&login).expect_ok();
+    }
+
+    // A restore keeps the removals, and prints tokens that are newer.
+    let save = format!(
+        "kontiki snapshot save backup.db --endpoints {} --cacert {SERVER_PKI}/store-ca.crt \
+         --cert {SERVER_PKI}/store.crt --key {SERVER_PKI}/store.key",
+        c1.store_addr()
+    );
+    c1.run(&save).expect_ok();
+    c1.kill();
+    restored.take_address_of(&c1);
+    let restore = format!("kontiki server install --restore {}", c1.file("backup.db"));
+    let [_, _, new_admin] = join_commands(&restored.install(&restore).expect_ok());
+    assert_fails_with(restored.run(&format!("{admin} --name ann")), REVOKED);
+    restored.run(&format!("{new_admin} --name new")).expect_ok();
+}
