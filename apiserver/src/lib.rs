@@ -58,6 +58,7 @@ mod websocket;
 pub use admission::inputs::SERVICE_ALLOCATION_KEY;
 pub use admission::settings::AdmissionSettings;
 pub use audit::backend::AuditSettings;
+pub use audit::cluster_calls::{audit_detail, audit_name};
 pub use audit::log_file::{AuditLogMode, AuditLogSettings};
 pub use audit::webhook::AuditWebhookSettings;
 pub use authn::credentials::StaticToken;

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use kontiki_tests::machine::Machine;
+use kontiki_wait::blocking::until_ok;
+use serde_json::Value;
 
 use crate::machines::{SERVER_PKI, assert_fails_with, join_commands};
 
@@ -50,4 +52,40 @@ fn removed_login_cannot_return_with_any_earlier_token() {
     let [_, _, new_admin] = join_commands(&restored.install(&restore).expect_ok());
     assert_fails_with(restored.run(&format!("{admin} --name ann")), REVOKED);
     restored.run(&format!("{new_admin} --name new")).expect_ok();
+}
+
+#[test]
+fn tokens_logins_and_removals_are_audited_without_their_secrets() {
+    let [mut c1, laptop] =
+        [("c1", 1), ("laptop", 2)].map(|(name, n)| Machine::new(name, &format!("127.25.72.{n}")));
+    let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], \
+        rules: [{level: RequestResponse, resources: [{group: '*', resources: ['*']}]}]}";
+    std::fs::write(c1.file("policy"), policy).unwrap();
+    c1.install("kontiki server install --audit-policy-file policy --audit-log-path audit")
+        .expect_ok();
+    let login = c1.run("kontiki token create admin").expect_ok();
+    laptop.run(&format!("{login} --name ann")).expect_ok();
+    c1.run("kontiki machine remove ann").expect_ok();
+    assert_fails_with(laptop.run(&login), REVOKED);
+
+    let [created, logged_in, removed, refused] = until_ok("four events are logged", || {
+        let log = std::fs::read_to_string(c1.file("audit")).unwrap();
+        assert!(!log.contains(login.trim().rsplit('.').next().unwrap()));
+        let events = log.lines().flat_map(serde_json::from_str::<Value>);
+        let events = events.filter(|event| {
+            event["objectRef"]["apiGroup"] == "machine.kontiki.dev" && event["verb"] != "list"
+        });
+        <[Value; 4]>::try_from(Vec::from_iter(events))
+    });
+    let annotation =
+        |event: &Value, key| event["annotations"][format!("machine.kontiki.dev/{key}")].clone();
+    assert_eq!(annotation(&created, "role"), "admin");
+    assert_eq!(
+        annotation(&logged_in, "token-id"),
+        created["objectRef"]["name"]
+    );
+    assert_eq!(logged_in["objectRef"]["name"], "ann");
+    assert_eq!(removed["objectRef"]["name"], "ann");
+    assert_eq!(removed["user"]["username"], "kontiki-admin:c1");
+    assert_eq!(refused["responseStatus"]["code"], 403);
 }

@@ -18,8 +18,10 @@ use kontiki_registry::{json, time};
 use kontiki_tree::{ToValue as _, Value, json};
 use kontiki_typed::service::Verb;
 use parking_lot::Mutex;
+use tonic::Code;
 
 use crate::audit::backend::{AuditBackend, QueuedEvent};
+use crate::audit::cluster_calls;
 use crate::audit::context::{AUDIT_CONTEXT, AuditContext, Findings};
 use crate::memory::objects::READ_COPIES;
 use crate::memory::{self, Charge, Meter, estimate};
@@ -51,6 +53,8 @@ struct RequestRecord {
     base_event: Value,
     /// The gRPC method; `None` for a REST request.
     grpc_method: Option<String>,
+    /// Whether [`cluster_calls`] has provided the attributes. Such messages hold tokens and keys.
+    is_cluster_call: bool,
     /// Converts the objects of a call to a typed service.
     typed: Option<TypedMethod>,
     /// The default user until authentication has succeeded.
@@ -133,13 +137,17 @@ impl AuditRecorder {
         });
         let env = env.clone();
         let grpc_method = (info.front_end == "grpc").then(|| info.verb().to_owned());
-        let attributes = vec![RequestAttributes::from_request_info(info)];
+        let attributes = RequestAttributes::from_request_info(info);
+        let cluster_call = cluster_calls::attributes(&attributes).filter(|_| grpc_method.is_some());
+        let is_cluster_call = cluster_call.is_some();
+        let attributes = vec![cluster_call.unwrap_or(attributes)];
         let (user, context, status_code, request_body, response_body) = Default::default();
         Self(Some(Arc::new(Mutex::new(RequestRecord {
             audit,
             env,
             base_event,
             grpc_method,
+            is_cluster_call,
             typed: info.typed.clone(),
             user,
             author: None,
@@ -172,7 +180,7 @@ impl AuditRecorder {
     /// Records what a gRPC call was for, if it is refused before [`Self::record_request`].
     pub(crate) fn set_attributes(&self, attributes: Vec<RequestAttributes>) {
         if let Some(mut record) = self.0.as_deref().map(Mutex::lock) {
-            record.attributes = attributes;
+            record.set_attributes(attributes);
         }
     }
 
@@ -192,7 +200,7 @@ impl AuditRecorder {
                 .in_group(kontiki_experiment::author::GROUP)
                 .then(|| effective_user.clone());
         }
-        record.attributes = attributes.to_vec();
+        record.set_attributes(attributes.to_vec());
         let queued = record.write_events(Stage::RequestReceived);
         // A create needs its body even at the Metadata level, because the object's name is in the
         // body.
@@ -232,17 +240,21 @@ impl AuditRecorder {
             return response;
         };
         let mut record = shared.lock();
-        // A request that the gRPC transport itself rejects has no Kubernetes Status.
-        let rejected = record.grpc_method.is_some()
-            && response
-                .headers()
-                .get("grpc-status")
-                .is_some_and(|status| status != "0");
-        record.status_code = Some(if rejected {
-            400
-        } else {
-            response.status().as_u16()
-        });
+        // A request that the gRPC transport rejects, or another service than the API's, has no
+        // Kubernetes Status.
+        let grpc_status = response.headers().get("grpc-status");
+        let grpc_status = grpc_status.filter(|_| record.grpc_method.is_some());
+        record.status_code = Some(
+            match grpc_status.map(|code| Code::from_bytes(code.as_bytes())) {
+                None | Some(Code::Ok) => response.status().as_u16(),
+                Some(Code::Unauthenticated) => 401,
+                Some(Code::PermissionDenied) => 403,
+                Some(Code::NotFound) => 404,
+                Some(Code::AlreadyExists) => 409,
+                Some(Code::Unavailable) => 503,
+                Some(_) => 400,
+            },
+        );
         if record.is_long_running() {
             record.write_events(Stage::ResponseStarted);
         }
@@ -275,6 +287,12 @@ impl Drop for RequestRecord {
 }
 
 impl RequestRecord {
+    fn set_attributes(&mut self, attributes: Vec<RequestAttributes>) {
+        if !self.is_cluster_call {
+            self.attributes = attributes;
+        }
+    }
+
     fn count_bodies(&mut self) {
         let payloads = self.attributes.iter().map(|attrs| attrs.payload.len());
         let bytes =
@@ -318,6 +336,7 @@ impl RequestRecord {
             env: self.env.clone(),
             base_event: self.base_event.take(),
             grpc_method: self.grpc_method.take(),
+            is_cluster_call: self.is_cluster_call,
             typed: self.typed.take(),
             user: take(&mut self.user),
             author: self.author.take(),
@@ -362,7 +381,11 @@ impl RequestRecord {
                 .policy
                 .evaluate(user, &attrs.verb, attrs.target())
         });
-        configs.max_by_key(|config| config.level)
+        let mut config = configs.max_by_key(|config| config.level)?;
+        if self.is_cluster_call {
+            config.level = Level::Metadata;
+        }
+        Some(config)
     }
 
     fn is_long_running(&self) -> bool {
@@ -448,7 +471,7 @@ impl RequestRecord {
         body: &[u8],
     ) -> Value {
         let name = match (path.name.as_str(), verb, &findings.created_name) {
-            ("", "create", Some(name)) => name.clone(),
+            ("", _, Some(name)) => name.clone(),
             ("", "create", None) => {
                 let object = self.parse_request(body).unwrap_or_default();
                 json::str_at(&object, &["metadata", "name"]).to_owned()

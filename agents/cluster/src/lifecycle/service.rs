@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kontiki_apiserver::{audit_detail, audit_name};
 use kontiki_base::Revision;
 use kontiki_base::format::ENCRYPTED_CA_KEYS_FORMAT;
 use kontiki_base::ids::MemberId;
@@ -208,6 +209,7 @@ impl MachinesService {
             ));
         }
         let token: JoinToken = token.parse().map_err(invalid)?;
+        audit_detail("token-id", &token.id.to_string());
         token
             .authorize(&self.installed.cas(), role, unix_now())
             .map_err(|error| denied(&error.to_string()))?;
@@ -474,6 +476,7 @@ impl Machines for MachinesService {
             format,
             witness,
         } = request.into_inner();
+        audit_name(&name);
         self.authorize_token(&token, Role::Server).await?;
         validate_name(&name).map_err(invalid)?;
         let peer: SocketAddr = peer.parse().map_err(invalid)?;
@@ -518,6 +521,8 @@ impl Machines for MachinesService {
         let request = request.into_inner();
         let role = parse_role(&request.role)?;
         let csr = SigningRequest::parse(&request.request).map_err(invalid)?;
+        audit_name(&csr.name);
+        audit_detail("role", &request.role);
         let (ca, mut subject) = signer_and_subject(role, &csr)?;
         let name = &csr.name;
         let key = STANDARD.encode(csr.key.subject_public_key_info());
@@ -597,6 +602,7 @@ impl Machines for MachinesService {
                 "no witness has these keys: if they were lost or revoked, join again with --replace",
             )
         })?;
+        audit_name(&name);
         let certificates = request.sign(&self.installed, &name).map_err(invalid)?;
         tracing::info!(name, "signed the certificates of a witness");
         Ok(Response::new(certificates))
@@ -604,6 +610,8 @@ impl Machines for MachinesService {
 
     async fn r#move(&self, request: Request<pb::MoveRequest>) -> RpcResult<Nothing> {
         let pb::MoveRequest { member, peer_url } = require_admin(request)?;
+        audit_name(&format!("{member:x}"));
+        audit_detail("peer-url", &peer_url);
         let peer: SocketAddr = host_port(&peer_url).parse().map_err(invalid)?;
         membership::update_member(&self.records.0, MemberId::new(member), |entry| {
             entry.peer_urls = vec![format!("https://{peer}")]
@@ -619,6 +627,7 @@ impl Machines for MachinesService {
 
     async fn remove(&self, request: Request<pb::RemoveRequest>) -> RpcResult<pb::ListResponse> {
         let caller = user_name(&request);
+        audit_name(&request.get_ref().name);
         let name = require_admin(request)?.name;
         let members = membership::linearizable_members(&self.records.0)
             .await
@@ -666,6 +675,11 @@ impl Machines for MachinesService {
     async fn create_token(&self, request: Request<pb::CreateTokenRequest>) -> RpcResult<pb::Token> {
         let creator = user_name(&request).unwrap_or_default();
         let request = require_admin(request)?;
+        audit_detail("role", &request.role);
+        if !request.user.is_empty() {
+            audit_detail("user", &request.user);
+            audit_detail("groups", &request.groups.join(","));
+        }
         if !(1..=MAX_LIFETIME_SECS).contains(&request.seconds) {
             return Err(invalid(format!(
                 "a token's TTL must be between 1 and {MAX_LIFETIME_SECS} seconds"
@@ -692,6 +706,7 @@ impl Machines for MachinesService {
             }
         }
         .map_err(internal)?;
+        audit_name(&token.id.to_string());
         let recorded = tokens::record_creation(&self.records, &token, creator);
         recorded.await.map_err(unavailable)?;
         Ok(Response::new(pb::Token {
@@ -702,6 +717,7 @@ impl Machines for MachinesService {
     async fn revoke_token(&self, request: Request<pb::Token>) -> RpcResult<Nothing> {
         let text = require_admin(request)?.text;
         let id = self.resolve_token_id(&text).await?;
+        audit_name(&id.to_string());
         self.revoke_token_id(id).await?;
         Ok(Response::new(Nothing {}))
     }
