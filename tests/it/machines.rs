@@ -162,7 +162,7 @@ fn five_machine_cluster_survives_loss_of_first_server() {
 }
 
 /// Returns the path of a snapshot in the machine's directory `backups`.
-fn first_backup(machine: &Machine) -> String {
+pub(crate) fn first_backup(machine: &Machine) -> String {
     let files = machine.run("ls backups").expect_ok();
     let name = files.lines().find(|name| name.ends_with(".db"));
     let name = name.expect("there should be a snapshot");

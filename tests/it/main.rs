@@ -28,6 +28,7 @@ mod grpc;
 mod guards;
 mod identity;
 mod import_cycles;
+mod join_settings;
 mod kubeconfig;
 mod leader_kills;
 mod lifecycle;

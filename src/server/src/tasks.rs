@@ -12,6 +12,7 @@ use kontiki_apiserver::{ApiConfig, ApiHandle, CheckFailure, SigningSettings, Tls
 use kontiki_client::ApiConfig as ClientConfig;
 use kontiki_cluster::backup::server::ServerBackups;
 use kontiki_cluster::client::cert_manager::{publish_config, same_credentials};
+use kontiki_cluster::config::policy::Policy;
 use kontiki_cluster::config::server::ServerArgs;
 use kontiki_cluster::config::tls::load_client_config;
 use kontiki_cluster::host::address::local_url;
@@ -19,7 +20,9 @@ use kontiki_cluster::lifecycle::installed::InstalledServer;
 use kontiki_cluster::lifecycle::records::{Records, ServerRecord};
 use kontiki_cluster::lifecycle::service::{MachinesService, OwnFitness};
 use kontiki_cluster::lifecycle::upgrade::MemberUpgrades;
-use kontiki_cluster::lifecycle::{ca_rotation, membership, revocation, witness_certs};
+use kontiki_cluster::lifecycle::{
+    ca_rotation, membership, policy_record, revocation, witness_certs,
+};
 use kontiki_cluster::pki::ca::CaKind;
 use kontiki_store::config::Pem;
 use kontiki_store::server::StoreHandle;
@@ -179,6 +182,7 @@ impl<'a> ServerLifecycle<'a> {
             installed: installed.clone(),
             records: self.records.clone(),
             ready: self.ready.clone(),
+            policy: Policy::of(self.args),
             fitness: Box::new(fitness_reader(self.monitor)),
         };
         let upgrade_routes = self.upgrades.as_ref().map(|upgrades| {
@@ -221,8 +225,18 @@ impl<'a> ServerLifecycle<'a> {
                 self.args.member.advertise_client_url.as_deref(),
             )
             .await;
+            let policy = api.and(installed).map(|_| Policy::of(self.args));
+            if let Some(policy) = &policy {
+                // The first backup must have it.
+                policy_record::sync(&self.records, policy).await;
+            }
             self.registered.store(true, Ordering::Relaxed);
             tokio::join!(
+                join_all(
+                    policy
+                        .iter()
+                        .map(|policy| policy_record::run(&self.records, policy))
+                ),
                 join_all(
                     self.backups
                         .iter()

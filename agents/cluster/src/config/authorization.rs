@@ -23,7 +23,7 @@ pub(super) struct AuthorizationArgs {
         value_name = "FILE",
         conflicts_with_all = ["authorization_mode", "authorization_webhook_config_file"]
     )]
-    authorization_config: Option<PathBuf>,
+    pub(super) authorization_config: Option<PathBuf>,
 
     /// Authorizers to ask, in order: Node, RBAC, Webhook, AlwaysAllow or AlwaysDeny
     #[arg(

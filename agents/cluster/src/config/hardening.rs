@@ -23,7 +23,7 @@ pub(super) struct HardeningArgs {
         default_value = "VersionTLS12",
         value_parser = ["VersionTLS12", "VersionTLS13"]
     )]
-    tls_min_version: String,
+    pub(super) tls_min_version: String,
 
     /// TLS 1.2 cipher suites that the API server may offer [default: ECDHE with AES-GCM or
     /// ChaCha20]

@@ -21,6 +21,7 @@
 //! - `memory`: the value of `--memory`.
 //! - `node_address`: a node's addresses, and what is derived from them.
 //! - `settings`: the settings on which servers must agree.
+//! - `policy`: those of them that control access and auditing, with their files.
 
 pub mod agent;
 mod authorization;
@@ -39,6 +40,7 @@ pub mod node_address;
 pub mod node_groups;
 mod node_monitor;
 pub mod node_policy;
+pub mod policy;
 pub mod security;
 pub mod server;
 pub mod settings;

@@ -149,7 +149,7 @@ pub struct SecurityArgs {
         default_value_t = false,
         action = ArgAction::Set
     )]
-    kubelet_insecure_tls: bool,
+    pub(super) kubelet_insecure_tls: bool,
 
     #[command(flatten)]
     authorization: AuthorizationArgs,
@@ -468,12 +468,16 @@ impl SecurityArgs {
 
     /// Returns the name and value of each flag that should be the same on all servers. The path of a
     /// file may differ, so only its presence counts.
-    pub(crate) fn shared_settings(&self) -> [(&'static str, String); 8] {
+    pub(crate) fn shared_settings(&self) -> Vec<(&'static str, String)> {
         let presence = |file: &Option<PathBuf>| if file.is_some() { "set" } else { "none" }.into();
         let issuer = self.oidc_issuer_url.as_deref().unwrap_or("none");
         let mut plugins = self.enable_admission_plugins.clone();
         plugins.sort();
-        [
+        let text = |value: &Option<String>| value.as_deref().unwrap_or("none").to_owned();
+        let claims = self.oidc_required_claim.iter();
+        let mut claims = Vec::from_iter(claims.map(|(claim, value)| format!("{claim}={value}")));
+        claims.sort();
+        let mut settings = vec![
             (
                 "--admission-control-config-file",
                 presence(&self.admission_control_config_file),
@@ -494,6 +498,37 @@ impl SecurityArgs {
             ),
             ("--authorization-mode", self.authorization.summary()),
             ("--oidc-issuer-url", issuer.into()),
+            ("--tls-min-version", self.hardening.tls_min_version.clone()),
+        ];
+        if self.audit_log_path.is_some() {
+            settings.push(("--audit-log-mode", self.audit_log_mode.clone()));
+        }
+        if self.oidc_issuer_url.is_some() {
+            settings.extend([
+                ("--oidc-client-id", text(&self.oidc_client_id)),
+                ("--oidc-username-claim", self.oidc_username_claim.clone()),
+                ("--oidc-username-prefix", text(&self.oidc_username_prefix)),
+                ("--oidc-groups-claim", text(&self.oidc_groups_claim)),
+                ("--oidc-groups-prefix", text(&self.oidc_groups_prefix)),
+                ("--oidc-required-claim", format!("[{}]", claims.join(","))),
+            ]);
+        }
+        settings
+    }
+
+    /// Returns the flags whose files must have the same contents on all servers.
+    pub(super) fn policy_files(&self) -> [(&'static str, &Option<PathBuf>); 4] {
+        [
+            (
+                "--admission-control-config-file",
+                &self.admission_control_config_file,
+            ),
+            ("--audit-policy-file", &self.audit_policy_file),
+            ("--authentication-config", &self.authentication_config),
+            (
+                "--authorization-config",
+                &self.authorization.authorization_config,
+            ),
         ]
     }
 

@@ -9,17 +9,19 @@ use kontiki_proto::machine;
 use kontiki_proto::store::{Impact, Setting};
 
 use crate::config::file::Settings;
+use crate::config::policy::Policy;
 use crate::config::server::ServerArgs;
 
 pub const ENCRYPTION: &str = "--encryption-provider-config";
 const BACKUP_TO: &str = "--backup-to";
 const FLOATING_ADDRESS: &str = "--floating-address";
 const ISSUER: &str = "--service-account-issuer";
+const KUBELET_TLS: &str = "--kubelet-insecure-tls";
 const LOAD_BALANCER_RANGES: &str = "--load-balancer-ranges";
 const NO_LOAD_BALANCER: &str = "--disable-load-balancer";
 const NODE_PORTS: &str = "--service-node-port-range";
 /// The settings that a migrated cluster gives to the servers that join it.
-pub(crate) const INHERITED: [&str; 2] = [ISSUER, NODE_PORTS];
+pub(crate) const INHERITED: [&str; 3] = [ISSUER, KUBELET_TLS, NODE_PORTS];
 
 /// Returns the settings of a server with these flags and keys.
 pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
@@ -72,6 +74,7 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
     ];
     let other_settings = [
         ("the first key of --encryption-provider-config", write_keys),
+        (KUBELET_TLS, args.security.kubelet_insecure_tls.to_string()),
         (NODE_PORTS, args.service_node_port_range.to_string()),
         (
             "--token-auth-file",
@@ -86,6 +89,14 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
     let floating = args.floating.api_address();
     settings.extend(floating.map(|ip| equal((FLOATING_ADDRESS, ip.to_string()), Impact::None)));
     settings
+}
+
+/// Returns the contents of the policy's files as settings. Only a join compares them.
+pub(crate) async fn of_files(policy: &Policy) -> anyhow::Result<Vec<Setting>> {
+    let files = policy.read_files().await?.into_iter();
+    Ok(files
+        .map(|(name, digest)| equal((&name, digest), Impact::None))
+        .collect())
 }
 
 /// Returns the flags in `configured` that a joining server should have too.
@@ -153,7 +164,8 @@ pub fn for_join(settings: Vec<Setting>) -> Vec<machine::Setting> {
 /// The differences between a joining server and a member.
 #[derive(Debug, Default)]
 pub struct Differences {
-    /// Those with which the joining server could not serve.
+    /// Each of these refuses the join. The server would bypass a policy or, as the leader, undo a
+    /// setting.
     pub errors: Vec<String>,
     pub warnings: Vec<String>,
 }
@@ -184,14 +196,7 @@ pub fn compare_joining(
             continue;
         }
         let difference = describe_difference(&setting, expected, member_name);
-        // Such servers can become the majority. Their leader would take the Services' addresses away.
-        let moves_services = [LOAD_BALANCER_RANGES, NO_LOAD_BALANCER].contains(&&*setting.name);
-        let list = if expected.impact() >= Impact::Degraded || moves_services {
-            &mut differences.errors
-        } else {
-            &mut differences.warnings
-        };
-        list.push(format!("this server {difference}"));
+        differences.errors.push(format!("this server {difference}"));
     }
     differences
 }

@@ -20,6 +20,7 @@ pub enum Check {
     Clock,
     Backup,
     Encryption,
+    Settings,
 }
 
 impl fmt::Display for Check {

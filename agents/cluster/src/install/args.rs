@@ -52,8 +52,8 @@ pub(crate) struct InstallArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) prefix: Option<PathBuf>,
 
-    /// Checks whose problems do not stop the installation. `encryption` is a check of --restore;
-    /// the others are those of `kontiki doctor`
+    /// Checks whose problems do not stop the installation. `encryption` and `settings` are checks
+    /// of --restore and --recover; the others are those of `kontiki doctor`
     #[arg(long, value_name = "LIST", value_enum, value_delimiter = ',')]
     pub(crate) ignore_preflight_errors: Vec<crate::doctor::report::Check>,
 

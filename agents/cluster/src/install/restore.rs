@@ -13,11 +13,13 @@ use super::installer::Installer;
 use super::server_host::{self, PortCheck};
 use crate::backup::restore::RestoreSource;
 use crate::backup::s3::S3Args;
+use crate::config::policy::Policy;
 use crate::config::server::ServerArgs;
 use crate::doctor::report::Check;
 use crate::host::environment::{process_variables, read_env_file, server_env_file};
 use crate::host::paths::{PKI_DIR, STORE_DIR};
-use crate::lifecycle::records::{CAS_KEY, EPOCH_KEY, NETWORK_KEY};
+use crate::lifecycle::policy_record;
+use crate::lifecycle::records::{CAS_KEY, EPOCH_KEY, NETWORK_KEY, POLICY_KEY};
 use crate::migrate::{Migration, is_upstream_snapshot};
 use crate::pki::ca::{CaKind, CaSet, Predecessor};
 use crate::pki::certificate::random_bytes;
@@ -32,6 +34,18 @@ pub(super) struct Restore {
     cas: CaSet,
     /// The converted contents, if kube-apiserver wrote the snapshot.
     converted: Option<Entries>,
+}
+
+async fn check_policy(installer: &Installer<ServerArgs>, source: &RestoreSource) -> Result<()> {
+    let ignored = &installer.args.ignore_preflight_errors;
+    let Some(record) = source
+        .value(POLICY_KEY)?
+        .filter(|_| !ignored.contains(&Check::Settings))
+    else {
+        return Ok(());
+    };
+    let policy = Policy::of(&*installer.service_args()?);
+    policy_record::check_restore(&record, &policy).await
 }
 
 impl Restore {
@@ -89,6 +103,7 @@ impl Restore {
             flags.restore_pki.is_none(),
             "--restore-pki is only for a snapshot of kubeadm or k3s, and Kontiki wrote this one"
         );
+        check_policy(installer, &source).await?;
         let is_key_lost = installer
             .args
             .ignore_preflight_errors

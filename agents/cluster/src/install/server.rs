@@ -24,6 +24,7 @@ use crate::client::machines::FailoverClient;
 use crate::client::select::DEFAULT_CONTEXT;
 use crate::config::check::check_server_files;
 use crate::config::file::Settings;
+use crate::config::policy::Policy;
 use crate::config::server::{InitialClusterState, ServerArgs};
 use crate::config::settings;
 use crate::host::address;
@@ -304,6 +305,10 @@ async fn join_cluster(
     eprintln!("joining {url} as {} at {}", args.member.name, peer.ip());
     create_private_dir(&args.member.data_dir)?;
     let keys = Box::pin(args.security.key_names()).await?;
+    let mut own_settings = settings::of_server(args, &keys);
+    if !args.machine.witness {
+        own_settings.extend(settings::of_files(&Policy::of(args)).await?);
+    }
     // The witness asks for its other names as soon as it runs.
     let witness = witness_keys.request(&args.member.name, vec![peer.ip().to_string()])?;
     let request = &JoinRequest {
@@ -313,7 +318,7 @@ async fn join_cluster(
         name: args.member.name.clone(),
         peer: peer.to_string(),
         replace,
-        settings: settings::for_join(settings::of_server(args, &keys)),
+        settings: settings::for_join(own_settings),
     };
     let response = FailoverClient::with_pin([url], token.pin)?
         .call(async |mut server| server.join(request.clone()).await)

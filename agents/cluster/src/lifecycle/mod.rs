@@ -13,6 +13,7 @@
 //! - `supersession`: stops a server whose cluster was recovered without it.
 //! - `data_format`: enables a new data format once every member can read it.
 //! - `network`: stores the cluster's network settings, and serves them to agents.
+//! - `policy_record`: lets a restore notice that it lacks the settings for access and auditing.
 //! - `service`: the gRPC service `kontiki.machine.v1.Machines`.
 //! - `upgrade`: plans and runs a rolling upgrade.
 //! - `uninstall`: `kontiki uninstall`, which removes a server and an agent from their machine.
@@ -24,6 +25,7 @@ pub mod data_format;
 pub mod installed;
 pub mod membership;
 pub mod network;
+pub mod policy_record;
 pub mod records;
 pub mod revocation;
 pub mod service;

@@ -24,6 +24,8 @@ pub(crate) const CAS_KEY: &str = "/kontiki/authorities";
 pub(crate) const NETWORK_KEY: &str = "/kontiki/network";
 /// Key of the number of the cluster's epoch, by which a restore knows what it must exceed.
 pub(crate) const EPOCH_KEY: &str = "/kontiki/epoch";
+/// Key of the description of the leader's settings for access and auditing.
+pub(crate) const POLICY_KEY: &str = "/kontiki/policy";
 /// Key of the step that the CA rotation should reach.
 pub(super) const ROTATION_GOAL_KEY: &str = "/kontiki/rotation";
 /// Followed by a member ID. Each value is a [`ServerRecord`].

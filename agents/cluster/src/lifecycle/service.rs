@@ -27,6 +27,7 @@ use super::upgrade::{Sicknesses, find_sick_members};
 use super::witness_certs::VerifiedRequest;
 use super::{ca_rotation, revocation, tokens};
 use crate::config::machine::MAX_LIFETIME_SECS;
+use crate::config::policy::Policy;
 use crate::config::settings;
 use crate::host::address::{host_port, validate_name};
 use crate::pki::ca::{CaKind, CaSet};
@@ -54,6 +55,7 @@ pub struct MachinesService {
     pub installed: Arc<InstalledServer>,
     pub records: Records,
     pub ready: Arc<AtomicBool>,
+    pub policy: Policy,
     pub fitness: Box<dyn Fn() -> OwnFitness + Send + Sync>,
 }
 
@@ -137,11 +139,10 @@ impl MachinesService {
         Ok(())
     }
 
-    /// Rejects a joining server that could not serve with its settings. Returns warnings about its
-    /// other differences.
-    fn compare_settings(&self, mut joining: Vec<pb::Setting>) -> Result<Vec<String>, Status> {
+    /// Rejects a joining server whose settings differ. Returns warnings about what it may lack.
+    async fn compare_settings(&self, mut joining: Vec<pb::Setting>) -> Result<Vec<String>, Status> {
         let name = &self.installed.name;
-        let own = (self.fitness)();
+        let mut own = (self.fitness)();
         if let Some(problem) = own.unfit_reason {
             return Err(Status::unavailable(format!(
                 "{name} {problem}: join through another server"
@@ -151,6 +152,8 @@ impl MachinesService {
         if self.installed.cas().predecessor.is_some() {
             joining.retain(|setting| !settings::INHERITED.contains(&setting.name.as_str()));
         }
+        own.settings
+            .extend(settings::of_files(&self.policy).await.map_err(internal)?);
         let differences = settings::compare_joining(joining, &own.settings, name);
         if differences.errors.is_empty() {
             return Ok(differences.warnings);
@@ -480,7 +483,7 @@ impl Machines for MachinesService {
         self.authorize_token(&token, Role::Server).await?;
         validate_name(&name).map_err(invalid)?;
         let peer: SocketAddr = peer.parse().map_err(invalid)?;
-        let warnings = self.compare_settings(settings)?;
+        let warnings = self.compare_settings(settings).await?;
         let cas = self.cas_for_joining(format, witness.is_some()).await?;
         let mut certificates = None;
         if let Some(witness) = witness.filter(|_| !cas.has_keys()) {

@@ -209,6 +209,10 @@ fn extra_netns_names(fault: &Fault) -> &'static [&'static str] {
     }
 }
 
+fn experiments_flag(plan: &Plan) -> Option<String> {
+    (plan.has_real_containers() || plan.workload.tenants).then(|| "--enable-experiments".into())
+}
+
 impl LocalCluster {
     /// Creates the run's directory, watchdog and network. Does not start any server or node.
     ///
@@ -341,7 +345,7 @@ impl LocalCluster {
             topology: plan.topology,
         };
         for (netns, host) in lost_hosts {
-            let lost = cluster.start_lost_server(netns, host).await?;
+            let lost = cluster.start_lost_server(netns, host, plan).await?;
             cluster.lost_servers.push(lost);
         }
         let mut kind = required_disk(plan);
@@ -394,10 +398,7 @@ impl LocalCluster {
         let floating = self.floating_api().filter(|_| !self.is_witness(index));
         let mut flags = server_flags(&name, &disk.path().join("data"), listen);
         flags.extend(floating.map(|api| flag("floating-address", api.ip())));
-        flags.extend(
-            (plan.has_real_containers() || plan.workload.tenants)
-                .then(|| "--enable-experiments".to_owned()),
-        );
+        flags.extend(experiments_flag(plan));
         if self.is_witness(index) {
             flags.push("--witness".into());
         } else {

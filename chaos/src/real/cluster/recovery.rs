@@ -43,12 +43,16 @@ impl LocalCluster {
         &self,
         netns: &'static str,
         mut host: Host,
+        plan: &crate::plan::Plan,
     ) -> Result<LostServer> {
         let data_dir = self.scope.dir.join(&host.name);
         let addresses = server_addresses(netns);
         let mut flags = server_flags(&host.name, &data_dir, addresses);
         flags.push(flag("advertise-address", addresses.api.ip()));
         flags.extend(self.dependencies.server_flags(0));
+        // A server with other settings could not join this one.
+        flags.extend(self.dependencies.soak_flags(plan));
+        flags.extend(super::experiments_flag(plan));
         host.use_dependencies(&self.dependencies, &data_dir);
         host.restart_delay = SYSTEMD_RESTART_DELAY;
         let arguments = self.install(&host, "server", &flags).await?;

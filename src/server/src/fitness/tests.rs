@@ -299,7 +299,7 @@ fn key_rotation_server_by_server_is_no_problem() {
 }
 
 #[test]
-fn join_fails_only_for_settings_without_which_a_server_cannot_serve() {
+fn join_fails_for_every_setting_that_differs() {
     let port_range = |range: &str| pb::Setting {
         name: "--ports".into(),
         uses: vec![range.into()],
@@ -312,20 +312,12 @@ fn join_fails_only_for_settings_without_which_a_server_cannot_serve() {
     assert_eq!(
         differences.errors,
         [
-            "this server differs from c1 in --encryption-provider-config: it uses none, and c1 uses a"
+            "this server differs from c1 in --encryption-provider-config: it uses none, and c1 uses a",
+            "this server differs from c1 in --ports: it uses 3-4, and c1 uses 1-2",
         ]
     );
-    assert_eq!(differences.warnings.len(), 1);
     let differences = compare(vec![key_setting("ba"), port_range("1-2")]);
     assert!(differences.errors.is_empty() && differences.warnings.is_empty());
-
-    let ranges = |value: &str| pb::Setting {
-        name: "--load-balancer-ranges".into(),
-        ..port_range(value)
-    };
-    let joining = settings::for_join(vec![ranges("none")]);
-    let differences = settings::compare_joining(joining, &[ranges("192.0.2.0/28")], "c1");
-    assert_eq!(differences.errors.len(), 1);
 }
 
 #[test]
