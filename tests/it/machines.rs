@@ -142,7 +142,7 @@ fn five_machine_cluster_survives_loss_of_first_server() {
     c3.ip = "127.25.1.8".into();
     c3.install("kontiki server install --shutdown-delay 600")
         .expect_ok();
-    laptop.run("kontiki machine remove w2").expect_ok();
+    laptop.run("kontiki machine remove w2 --force").expect_ok();
     let machines = laptop.run("kontiki machine list").expect_ok();
     assert!(
         machines.contains(&replacement.ip)

@@ -3,10 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use kontiki_tests::machine::Machine;
+use kontiki_tests::run::have;
 use kontiki_wait::blocking::until_ok;
 use serde_json::Value;
 
-use crate::machines::{SERVER_PKI, assert_fails_with, join_commands};
+use crate::machines::{SERVER_PKI, assert_fails_with, check_deployment, join_commands};
 
 const REVOKED: &str = "the token was revoked";
 
@@ -88,4 +89,30 @@ fn tokens_logins_and_removals_are_audited_without_their_secrets() {
     assert_eq!(removed["objectRef"]["name"], "ann");
     assert_eq!(removed["user"]["username"], "kontiki-admin:c1");
     assert_eq!(refused["responseStatus"]["code"], 403);
+}
+
+#[test]
+fn node_with_pods_is_removed_only_by_force_and_then_stops_them() {
+    if !have("kubectl") {
+        return;
+    }
+    let [mut c1, mut w1, mut w2] = [("c1", 1), ("w1", 2), ("w2", 3)]
+        .map(|(name, n)| Machine::new(name, &format!("127.25.74.{n}")));
+    let [_, agent, _] = join_commands(&c1.install("kontiki server install").expect_ok());
+    w1.install(&agent).expect_ok();
+    check_deployment(&c1, "web");
+    w2.install(&agent).expect_ok();
+    assert_fails_with(c1.run("kontiki machine remove w1"), "kubectl drain w1");
+    c1.run("kontiki machine remove w2").expect_ok();
+    w2.wait_for_output("cat log", "this node was removed");
+    let stopped_pods = "grep -c what.:.stopped var/lib/kontiki/agent/hollow.jsonl";
+    assert_eq!(w1.run(stopped_pods).stdout, "0\n");
+
+    // The agent learns of a removal that it has missed.
+    w1.kill();
+    c1.run("kontiki machine remove w1 --force").expect_ok();
+    w1.start();
+    w1.wait_for_output(stopped_pods, "2\n");
+    w1.install(&agent).expect_ok();
+    check_deployment(&c1, "again");
 }

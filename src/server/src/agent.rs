@@ -115,7 +115,14 @@ async fn run_agent(args: AgentArgs) -> Result<()> {
     if !args.tls.installed {
         let api = load_client_config(&args.tls, args.servers.clone())?;
         let node_ip = choose_node_ip(&args, &args.servers)?;
-        return serve(args, api, node_ip, RevokedKeys::default()).await;
+        return serve(
+            args,
+            api,
+            node_ip,
+            RevokedKeys::default(),
+            std::future::pending(),
+        )
+        .await;
     }
     let manager = cert_manager(&args)?;
     let node_ip = choose_node_ip(&args, &manager.candidate_servers())?;
@@ -126,9 +133,13 @@ async fn run_agent(args: AgentArgs) -> Result<()> {
     ));
     let revoked_keys = RevokedKeys::default();
     revoked_keys.set(manager.revoked_keys());
+    let (removed_tx, mut removed_rx) = tokio::sync::watch::channel(manager.is_removed());
+    // The sender outlives this future.
+    let removed = async move { drop(removed_rx.wait_for(|is_removed| *is_removed).await) };
+    let api = ApiConfig::reloadable(config_rx, None);
     tokio::select! {
-        result = serve(args, ApiConfig::reloadable(config_rx, None), node_ip, revoked_keys.clone()) => result,
-        refresh_result = manager.run(&config_tx, &revoked_keys) => refresh_result,
+        result = serve(args, api, node_ip, revoked_keys.clone(), removed) => result,
+        refresh_result = manager.run(&config_tx, &revoked_keys, &removed_tx) => refresh_result,
         never = Box::pin(manager.keep_notifying_lost_servers()) => match never {},
     }
 }
@@ -138,6 +149,7 @@ async fn serve(
     api: ApiConfig,
     node_ip: IpAddr,
     revoked_keys: RevokedKeys,
+    removed: impl Future<Output = ()> + Send,
 ) -> Result<()> {
     let termination = watch_termination();
     let cluster = tokio::select! {
@@ -188,7 +200,9 @@ async fn serve(
     let registered = Arc::clone(&config.policy.registered);
     tokio::select! {
         never = mark_registered(&registered, &data_dir), if args.tls.installed => match never {},
-        result = NodeAgent::run(config, termination) => result.context("cannot start the agent"),
+        result = NodeAgent::run_until_removed(config, removed, termination) => {
+            result.context("cannot start the agent")
+        }
         Err(error) = confirm_network(&api, &data_dir, &cluster) => Err(error),
     }
 }

@@ -18,14 +18,16 @@ use futures::future::join_all;
 use kontiki_client::ApiConfig;
 use kontiki_client::kube::KubeClient;
 use kontiki_proto::client::ClientTls;
-use kontiki_proto::machine::{CertifyRequest, Description};
+use kontiki_proto::machine::{CertifyRequest, Description, KeyId, KeyStatus};
 use kontiki_proto::revocation::RevokedKeys;
 use tokio::sync::watch;
 
 use super::known_epoch::{EpochFilter, KnownEpoch};
 use super::machines::{FailoverClient, server_urls};
 use super::updater::{self, Notice, Service};
-use crate::host::files::{create_private_dir, read_file, read_text, write_private};
+use crate::host::files::{
+    create_private_dir, read_file, read_text, remove_if_exists, write_private,
+};
 use crate::pki::ca_pin::CaPin;
 use crate::pki::certificate::{Certificate, SigningRequest, load_or_generate_key};
 use crate::pki::leaf::LeafCert;
@@ -36,6 +38,9 @@ use crate::release::checksums::OWN_VERSION;
 const SERVERS_FILE: &str = "servers";
 /// File with the IDs of the revoked keys, one per line.
 const REVOKED_KEYS_FILE: &str = "revoked-keys";
+/// File that exists from when a node learns of its removal until it gets a certificate again. The
+/// servers forget a revocation when the key's certificates have expired.
+const REMOVED_MARKER: &str = "removed";
 /// How often an agent refreshes the server list. The call does not go through Raft.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// How often an agent tries to tell the servers that were lost before a recovery.
@@ -77,6 +82,39 @@ impl CertManager {
     pub fn revoked_keys(&self) -> BTreeSet<String> {
         let saved = read_text(&self.dir.join(REVOKED_KEYS_FILE)).unwrap_or_default();
         saved.lines().map(str::to_owned).collect()
+    }
+
+    /// Returns whether this node has learned that it was removed from the cluster.
+    pub fn is_removed(&self) -> bool {
+        self.dir.join(REMOVED_MARKER).exists()
+    }
+
+    /// Asks whether this node's key is revoked, and publishes a removal. Returns the revocation
+    /// revision that the answer covers.
+    async fn check_removal(
+        &self,
+        client: &mut FailoverClient,
+        removed: &watch::Sender<bool>,
+    ) -> Result<i64> {
+        let id = &LeafCert::API.key_id(&self.dir)?;
+        let check = client.call(async |mut server| {
+            match server.check_key(KeyId { id: id.clone() }).await {
+                // A server of an earlier version leaves the question open.
+                Err(status) if status.code() == tonic::Code::Unimplemented => {
+                    Ok(tonic::Response::new(KeyStatus::default()))
+                }
+                response => response,
+            }
+        });
+        let status = check
+            .await
+            .context("cannot check whether the node was removed")?;
+        if status.is_revoked {
+            // The pods must stop even if the disk is full.
+            removed.send_replace(true);
+            write_private(&self.dir.join(REMOVED_MARKER), "")?;
+        }
+        Ok(status.revocation_revision)
     }
 
     /// Reads the saved CA bundle.
@@ -184,6 +222,7 @@ impl CertManager {
         // certificate again.
         write_private(&files.cert, &signed.certificate)?;
         write_private(&LeafCert::API.ca_file(&self.dir), &signed.authority)?;
+        remove_if_exists(&self.dir.join(REMOVED_MARKER))?;
         *client = self.client()?;
         Ok(())
     }
@@ -295,18 +334,20 @@ impl CertManager {
     }
 
     /// Runs in an agent. Refreshes periodically, publishes changes to the API clients of this process
-    /// and to `revoked_keys`, and takes the node's turn in an upgrade. Returns only if it cannot start.
+    /// and to `revoked_keys`, sets `removed` when the node is removed, and takes the node's turn in an
+    /// upgrade. Returns only if it cannot start.
     pub async fn run(
         &self,
         clients: &watch::Sender<Arc<ApiConfig>>,
         revoked_keys: &RevokedKeys,
+        removed: &watch::Sender<bool>,
     ) -> Result<()> {
         let notice = watch::Sender::new(Notice {
             is_own_turn: false,
             epoch: KnownEpoch::read(&self.dir)?.number,
         });
         tokio::select! {
-            result = Box::pin(self.keep_refreshing(clients, revoked_keys, &notice)) => result,
+            result = Box::pin(self.keep_refreshing(clients, revoked_keys, removed, &notice)) => result,
             never = Box::pin(updater::run(self, notice.subscribe())) => match never {},
         }
     }
@@ -315,10 +356,12 @@ impl CertManager {
         &self,
         clients: &watch::Sender<Arc<ApiConfig>>,
         revoked_keys: &RevokedKeys,
+        removed: &watch::Sender<bool>,
         notice: &watch::Sender<Notice>,
     ) -> Result<()> {
         let mut client = self.client()?;
         let mut last_error = None;
+        let mut checked_revision = 0;
         let own_turn = updater::turn_hash(Self::SECTION, &self.name);
         loop {
             let refresh = async {
@@ -328,7 +371,12 @@ impl CertManager {
                     epoch: cluster.epoch.as_ref().map_or(0, |epoch| epoch.number),
                 };
                 notice.send_if_modified(|last| std::mem::replace(last, current) != current);
-                self.apply(&mut client, &cluster).await
+                let mut checked = Ok(());
+                if cluster.revocation_revision != checked_revision {
+                    let revision = self.check_removal(&mut client, removed).await;
+                    checked = revision.map(|revision| checked_revision = revision);
+                }
+                self.apply(&mut client, &cluster).await.and(checked)
             };
             let error_message = refresh.await.err().map(|error| format!("{error:#}"));
             if let Some(error_message) = error_message

@@ -611,6 +611,15 @@ impl Machines for MachinesService {
         Ok(Response::new(certificates))
     }
 
+    async fn check_key(&self, request: Request<pb::KeyId>) -> RpcResult<pb::KeyStatus> {
+        // The revision is published after the keys, so it is read before them.
+        let revocation_revision = *self.installed.revocation_revision.borrow();
+        Ok(Response::new(pb::KeyStatus {
+            is_revoked: self.installed.revoked_keys.contains(&request.get_ref().id),
+            revocation_revision,
+        }))
+    }
+
     async fn r#move(&self, request: Request<pb::MoveRequest>) -> RpcResult<Nothing> {
         let pb::MoveRequest { member, peer_url } = require_admin(request)?;
         audit_name(&format!("{member:x}"));

@@ -2,7 +2,7 @@
 //!
 //! - `start`: builds the components and spawns their tasks
 //! - `housekeeping`: periodic maintenance of logs, volumes, devices and orphaned pods
-//! - `refused`: keeps pods stopped while another machine runs this node
+//! - `refused`: keeps pods stopped while another machine runs this node, or after its removal
 //! - `error`: startup errors
 
 #[cfg(test)]
@@ -40,6 +40,40 @@ impl NodeAgent {
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), NodeError> {
         Self::run_with_feed(config, Arc::default(), shutdown).await
+    }
+
+    /// Like [`Self::run`], but once `removed` completes, it keeps all pods stopped, because the
+    /// cluster will run them elsewhere.
+    ///
+    /// # Errors
+    /// As for [`Self::run`].
+    pub async fn run_until_removed(
+        config: NodeConfig,
+        removed: impl Future<Output = ()> + Send,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), NodeError> {
+        let mut shutdown = std::pin::pin!(shutdown);
+        let mut is_removed = false;
+        let stop = async {
+            tokio::select! {
+                biased;
+                () = &mut shutdown => {}
+                () = removed => is_removed = true,
+            }
+        };
+        Box::pin(Self::run(config.clone(), stop)).await?;
+        if is_removed {
+            tracing::error!(
+                "this node was removed from the cluster, so it stops its pods. Run `kontiki \
+                 uninstall`, or join again with `kontiki agent install --token TOKEN`"
+            );
+            tokio::select! {
+                biased;
+                () = shutdown => {}
+                never = refused::keep_pods_stopped(&config) => match never {},
+            }
+        }
+        Ok(())
     }
 
     /// Like [`Self::run`], but fills a feed cache that the caller can read too.

@@ -1,4 +1,4 @@
-//! Keeps pods stopped while another machine runs this node.
+//! Keeps pods stopped while another machine runs this node, or after the node was removed.
 //!
 //! The pods are killed without a grace period, because they already run elsewhere. Their volumes and
 //! logs are kept, in case this machine gets the node back.
@@ -27,7 +27,7 @@ async fn stop_pods(runtime: &dyn PodRuntime) -> Result<(), RuntimeError> {
 pub(super) async fn keep_pods_stopped(config: &NodeConfig) -> Infallible {
     loop {
         if let Err(error) = stop_pods(config.runtime.as_ref()).await {
-            tracing::warn!(%error, "cannot stop the pods of a refused agent; retrying");
+            tracing::warn!(%error, "cannot stop the pods; retrying");
         }
         config.env.sleep(CHECK_INTERVAL).await;
     }
