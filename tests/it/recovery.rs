@@ -83,7 +83,6 @@ fn backups_are_on_by_default_and_their_failure_is_a_problem() {
     c1.install("kontiki server install --backup-every 2s --backup-to ~/other")
         .expect_ok();
     c1.wait_for_output("ls other", ".db\n");
-    // Replace the directory in one step, because the server would create it again.
     c1.run("ln -s other link").expect_ok();
     c1.install("kontiki server install --backup-to link")
         .expect_ok();
@@ -393,6 +392,21 @@ fn removed_server_and_node_are_refused_and_can_join_again() {
     let mut w2 = Machine::new("w2", "127.25.42.9");
     assert_fails_with(w2.install(&agent), "the token was revoked");
     assert_fails_with(c1.run("kontiki token revoke 1"), "has the ID 1");
+}
+
+#[test]
+fn backups_wait_for_their_share() {
+    let mut c1 = Machine::new("c1", "127.25.75.1");
+    c1.install("kontiki server install --backup-to share/backups")
+        .expect_ok();
+    c1.kill();
+    fs::rename(c1.file("share"), c1.file("unmounted")).unwrap();
+    c1.start();
+    c1.wait_for_output("kontiki status", "mount its share");
+    assert!(!c1.run("ls share").success);
+
+    fs::create_dir_all(c1.file("share/backups")).unwrap();
+    c1.wait_for_output("ls share/backups", ".db\n");
 }
 
 #[test]

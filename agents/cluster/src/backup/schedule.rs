@@ -23,6 +23,9 @@ pub async fn run(
     env: &dyn Env,
     mut stop: StopSignal<'_>,
 ) -> Result<()> {
+    if let SnapshotLocation::Local(dir) = dir {
+        super::mount::ensure_mounted(dir)?;
+    }
     dir.create_dir().await?;
     let catalog = Catalog::new(dir.clone());
     let mut next = env.now_mono();

@@ -1,7 +1,7 @@
 //! Runs a server's scheduled backups, and reports their state to `kontiki status` and in metrics.
 
 use std::path::Path;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 
 use anyhow::Result;
 use kontiki_base::env::Env as _;
@@ -13,12 +13,17 @@ use kontiki_proto::supervisor::restart_on_panic;
 use kontiki_store::engine::space::DISK_RESERVE_BYTES;
 use kontiki_store::service::Service;
 use kontiki_store::snapshot::location::SnapshotLocation;
-use kontiki_store::snapshot::scheduled::{BackupOptions, BackupStatus, Backups};
+use kontiki_store::snapshot::scheduled::{
+    BackupOptions, BackupStatus, Backups, Failure, FailureKind,
+};
+use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use tokio::sync::watch;
 
+use super::mount::{BackupDir, DirState};
 use super::s3::S3Args;
 use super::target::BackupSettings;
 
@@ -28,6 +33,8 @@ const RESERVE_PERCENT: u64 = 15;
 const MAX_RESERVE_BYTES: u64 = 5 << 30;
 /// On a small disk, the share alone would be less than the store needs to accept writes.
 const MIN_DEFAULT_DIR_RESERVE_BYTES: u64 = 2 * DISK_RESERVE_BYTES;
+/// A directory that has not responded for this long after the start is reported.
+const FIRST_CHECK_SECONDS: i64 = 10;
 
 /// The scheduled backups of one server. None of its methods waits for their location.
 pub struct ServerBackups {
@@ -35,7 +42,9 @@ pub struct ServerBackups {
     dir: SnapshotLocation,
     started: i64,
     /// The backups while they run. A strong reference would keep the store's files open.
-    running: OnceLock<Weak<Backups>>,
+    running: Mutex<Weak<Backups>>,
+    /// `None` for a bucket, and for the default directory.
+    dir_state: Option<watch::Receiver<DirState>>,
 }
 
 fn usable_bytes<const MIN_RESERVE_BYTES: u64>(dir: &Path) -> std::io::Result<i64> {
@@ -61,25 +70,65 @@ impl ServerBackups {
             },
             dir: S3Args::default().location(&settings.location)?,
             started: SystemEnv::new().now_wall().0 / 1_000,
-            running: OnceLock::new(),
+            running: Mutex::default(),
+            dir_state: settings.chosen_dir.map(BackupDir::watch).transpose()?,
         })
     }
 
-    /// Takes backups of the local `store`, in a task of their own, until the future is dropped.
+    /// Takes backups of the local `store` until the future is dropped. They pause while the share of
+    /// their directory is not mounted.
     pub async fn run(&self, store: &Arc<Service>) {
+        let Some(mut states) = self.dir_state.clone() else {
+            let _task = self.start(store);
+            return std::future::pending().await;
+        };
+        let mut task = None;
+        loop {
+            let state = states.borrow_and_update().clone();
+            drop(task.take());
+            match state {
+                DirState::Mounted => task = Some(self.start(store)),
+                DirState::Missing(cause) => {
+                    tracing::error!("cannot back up to {}: {cause}", self.dir)
+                }
+                DirState::Unknown => {}
+            }
+            if states.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    fn start(&self, store: &Arc<Service>) -> AbortOnDrop {
         let backups = Backups::new(store.clone(), self.dir.clone(), self.options.clone());
         let backups = Arc::new(backups);
-        self.running.get_or_init(|| Arc::downgrade(&backups));
+        *self.running.lock() = Arc::downgrade(&backups);
         let env = store.env.clone();
-        let _task = AbortOnDrop::spawn(&store.env, "backups", async move {
+        AbortOnDrop::spawn(&store.env, "backups", async move {
             restart_on_panic(env, "backups", || backups.run()).await;
-        });
-        std::future::pending().await
+        })
     }
 
     fn status(&self) -> BackupStatus {
-        let backups = self.running.get().and_then(Weak::upgrade);
-        backups.map(|backups| backups.status()).unwrap_or_default()
+        let now = SystemEnv::new().now_wall().0 / 1_000;
+        let cause = match self.dir_state.as_ref().map(|state| state.borrow().clone()) {
+            Some(DirState::Missing(cause)) => cause,
+            Some(DirState::Unknown) if now - self.started >= FIRST_CHECK_SECONDS => {
+                "the directory does not respond".into()
+            }
+            _ => {
+                let backups = self.running.lock().upgrade();
+                return backups.map(|backups| backups.status()).unwrap_or_default();
+            }
+        };
+        BackupStatus {
+            last_failure: Some((now, cause.clone())),
+            failure: Some(Failure {
+                kind: FailureKind::Unavailable,
+                cause,
+            }),
+            ..BackupStatus::default()
+        }
     }
 
     fn interval_seconds(&self) -> i64 {

@@ -11,6 +11,7 @@ use kontiki_store::snapshot::SnapshotError;
 use kontiki_store::snapshot::catalog::Catalog;
 use kontiki_store::snapshot::location::SnapshotLocation;
 
+use super::mount::BackupDir;
 use super::s3::S3Args;
 use crate::host::environment::read_env_file;
 
@@ -24,6 +25,8 @@ pub struct BackupSettings {
     pub location: PathBuf,
     /// Whether the location is the default directory, which shares its disk with the store.
     pub is_default: bool,
+    /// The location again, if it is a directory that the operator chose.
+    pub(crate) chosen_dir: Option<BackupDir>,
     pub interval: Duration,
     /// Maximum number of snapshots at the location.
     pub keep: u32,
@@ -40,7 +43,16 @@ pub async fn check_target(settings: &BackupSettings, env_file: Option<&Path>) ->
     let check = async {
         let dir = locate(settings, env_file)?;
         let name = format!("write-test-{:016x}", SystemEnv::new().random_u64());
-        let probed = tokio::time::timeout(PROBE_TIMEOUT, dir.probe(&name)).await;
+        let probe = async {
+            if let Some(chosen) = settings.chosen_dir.clone() {
+                // Unlike `spawn_blocking`, a thread that hangs does not keep the process alive.
+                let (sender, checked) = tokio::sync::oneshot::channel();
+                std::thread::spawn(move || sender.send(chosen.check()));
+                checked.await??;
+            }
+            anyhow::Ok(dir.probe(&name).await?)
+        };
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, probe).await;
         anyhow::Ok(probed.map_err(|_| SnapshotError::Timeout(PROBE_TIMEOUT))??)
     };
     check.await.with_context(|| {
@@ -100,6 +112,7 @@ mod tests {
             let settings = BackupSettings {
                 location: dir.path().join(location),
                 is_default: false,
+                chosen_dir: None,
                 interval: Duration::from_secs(1),
                 keep: 1,
                 ships_changes: true,
@@ -121,6 +134,7 @@ mod tests {
         let settings = BackupSettings {
             location: dir.path().join("new/backups"),
             is_default: false,
+            chosen_dir: None,
             interval: Duration::from_secs(1),
             keep: 1,
             ships_changes: true,
@@ -139,6 +153,7 @@ mod tests {
         let settings = BackupSettings {
             location: "s3://bucket".into(),
             is_default: false,
+            chosen_dir: None,
             interval: Duration::from_secs(1),
             keep: 1,
             ships_changes: true,

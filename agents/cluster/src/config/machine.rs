@@ -9,6 +9,7 @@ use clap::Args;
 
 use kontiki_machinery::duration_flags::{parse_interval, parse_secs};
 
+use crate::backup::mount::BackupDir;
 use crate::backup::target::BackupSettings;
 
 use super::heading;
@@ -90,6 +91,9 @@ impl MachineArgs {
                 .clone()
                 .unwrap_or_else(|| data_dir.join(BACKUP_DIR)),
             is_default,
+            chosen_dir: (self.backup_to.as_deref())
+                .filter(|location| !location.to_string_lossy().contains("://"))
+                .map(|dir| BackupDir::new(dir, data_dir)),
             interval: self.backup_every.unwrap_or(Duration::from_secs(3_600)),
             keep: self.backup_keep.unwrap_or(if is_default { 8 } else { 48 }),
             ships_changes: self.backup_changes.unwrap_or(true),

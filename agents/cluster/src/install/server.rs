@@ -131,6 +131,9 @@ pub async fn run(
         crate::store::config::member_config(&args.member, &args.tls, Arc::new(SystemEnv::new()))?;
     installed.configure_store_tls(&mut store_config);
     Box::pin(args.security.load(&args.tls.ca, &store_config)).await?;
+    if let Some(dir) = args.backups().and_then(|backups| backups.chosen_dir) {
+        dir.create()?;
+    }
     installer.save()?;
     write_client_configs(&installer, &args, &installed.dir)?;
     installer

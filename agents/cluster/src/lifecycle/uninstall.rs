@@ -23,6 +23,7 @@ use crate::release::trial;
 /// What Kontiki creates in a data directory. A trailing `*` matches any suffix. In a directory that
 /// the user chose, nothing else is removed.
 const SERVER_FILES: &[&str] = &[
+    "backup-mount.json*",
     "backups",
     "before-recovery-*",
     "network.json",

@@ -110,6 +110,10 @@ impl Dependencies {
                 Some(first) if which == Dependency::BackupDirectory => first.mount_again(&path)?,
                 _ => FaultyFs::mount(&path)?,
             };
+            if which == Dependency::BackupDirectory {
+                // A server that is not installed does not create its directory.
+                std::fs::create_dir_all(fs.path().join("backups"))?;
+            }
             mounts.push(Arc::new(fs));
         }
         Ok(())
