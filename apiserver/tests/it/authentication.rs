@@ -210,7 +210,7 @@ async fn oidc_token_is_accepted_only_with_valid_claims_and_signature() {
         username_claim: "email".into(),
         username_prefix: None,
         groups_claim: Some("teams".into()),
-        groups_prefix: "oidc:".into(),
+        groups_prefix: Some("oidc:".into()),
         required_claims: vec![("hd".into(), "example.com".into())],
         algorithms: vec!["ES256".into()],
     };

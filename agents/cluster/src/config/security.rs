@@ -84,7 +84,8 @@ pub struct SecurityArgs {
     #[arg(long, help_heading = heading::AUTHN, value_name = "CLAIM", requires = "oidc_issuer_url")]
     oidc_groups_claim: Option<String>,
 
-    /// Prefix for OIDC group names. Without one, the issuer can put users in system:masters
+    /// Prefix for OIDC group names. Without this flag, a token with a group that starts with
+    /// system: is rejected
     #[arg(long, help_heading = heading::AUTHN, value_name = "TEXT", requires = "oidc_groups_claim")]
     oidc_groups_prefix: Option<String>,
 
@@ -578,7 +579,7 @@ impl SecurityArgs {
             username_claim: self.oidc_username_claim.clone(),
             username_prefix: self.oidc_username_prefix.clone(),
             groups_claim: self.oidc_groups_claim.clone(),
-            groups_prefix: self.oidc_groups_prefix.clone().unwrap_or_default(),
+            groups_prefix: self.oidc_groups_prefix.clone(),
             required_claims: self.oidc_required_claim.clone(),
             algorithms: self.oidc_signing_algs.clone(),
         }))

@@ -151,6 +151,17 @@ pub(crate) struct UserValidationRule {
     message: String,
 }
 
+impl UserValidationRule {
+    /// Returns the rule that keeps an issuer from assigning the groups that Kubernetes reserves.
+    pub(crate) fn no_system_groups() -> Self {
+        let source = "user.groups.all(group, !group.startsWith('system:'))".to_owned();
+        Self {
+            expression: source.try_into().expect("the expression is valid"),
+            message: "a group starts with system:, which needs --oidc-groups-prefix".into(),
+        }
+    }
+}
+
 /// The claim mappings and validation rules of one issuer.
 #[derive(Debug)]
 pub(crate) struct ClaimMapper {

@@ -20,7 +20,8 @@ use kontiki_tree::Value;
 use parking_lot::Mutex;
 
 use super::claim_mapping::{
-    ClaimMapper, ClaimMappings, ClaimOrExpression, ClaimValidationRule, string_or_list,
+    ClaimMapper, ClaimMappings, ClaimOrExpression, ClaimValidationRule, UserValidationRule,
+    string_or_list,
 };
 use super::error::{ClaimError, JwksError};
 use crate::authn::error::TokenError;
@@ -56,8 +57,8 @@ pub struct OidcSettings {
     pub username_prefix: Option<String>,
     /// The claim that holds the groups.
     pub groups_claim: Option<String>,
-    /// The prefix for each group.
-    pub groups_prefix: String,
+    /// The prefix for each group. Without one, a token that has a `system:` group is rejected.
+    pub groups_prefix: Option<String>,
     /// Claims that must have these values.
     pub required_claims: Vec<(String, String)>,
     /// The accepted signing algorithms.
@@ -84,6 +85,7 @@ impl From<OidcSettings> for ProviderConfig {
             "-" => String::new(),
             prefix => prefix.to_owned(),
         };
+        let has_no_prefix = flags.groups_prefix.is_none();
         let mappings = ClaimMappings {
             username: ClaimOrExpression {
                 claim: Some(flags.username_claim),
@@ -92,7 +94,7 @@ impl From<OidcSettings> for ProviderConfig {
             },
             groups: ClaimOrExpression {
                 claim: flags.groups_claim,
-                prefix: Some(flags.groups_prefix),
+                prefix: Some(flags.groups_prefix.unwrap_or_default()),
                 expression: None,
             },
             ..ClaimMappings::default()
@@ -105,7 +107,7 @@ impl From<OidcSettings> for ProviderConfig {
         let mapping = ClaimMapper {
             claim_rules: flags.required_claims.into_iter().map(rule).collect(),
             mappings,
-            user_rules: Vec::new(),
+            user_rules: Vec::from_iter(has_no_prefix.then(UserValidationRule::no_system_groups)),
         };
         Self {
             issuer: flags.issuer,
@@ -377,4 +379,36 @@ fn time_claim(claims: &Value, name: &str) -> Result<Option<i64>, ClaimError> {
     seconds
         .map(|seconds| Some(seconds as i64))
         .ok_or_else(|| ClaimError::NotANumber(name.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_tree::json;
+
+    use super::*;
+
+    #[test]
+    fn issuer_assigns_system_groups_only_with_an_explicit_prefix() {
+        for (prefix, group, is_accepted) in [
+            (None, "devs", true),
+            (None, "system:masters", false),
+            (Some(""), "system:masters", true),
+        ] {
+            let config = ProviderConfig::from(OidcSettings {
+                issuer: "https://issuer".into(),
+                client_id: "kontiki".into(),
+                ca_pem: Vec::new(),
+                username_claim: "sub".into(),
+                username_prefix: None,
+                groups_claim: Some("groups".into()),
+                groups_prefix: prefix.map(String::from),
+                required_claims: Vec::new(),
+                algorithms: Vec::new(),
+            });
+            let claims = json!({"sub": "jane", "groups": ["ops", group]});
+            let user = config.mapping.map_user(&claims);
+            assert_eq!(user.is_ok(), is_accepted, "{prefix:?} {group}");
+            config.mapping.map_user(&json!({"sub": "joe"})).unwrap();
+        }
+    }
 }
