@@ -57,6 +57,7 @@ webhooks:
 - name: hook.example.com
   clientConfig: {service: {namespace: default, name: hook}, caBundle: $(base64 -w0 $CA_FILE)}
   rules: [{apiGroups: [""], apiVersions: [v1], operations: ["*"], resources: ["pods", "pods/status", "pods/binding"]}]
+  matchConditions: [{name: others, expression: "!request.name.startsWith('hook-')"}]
   sideEffects: None
   admissionReviewVersions: [v1]
 ---
@@ -76,7 +77,7 @@ END
 "#;
 
 #[test]
-fn webhook_validates_follows_failure_policy_and_does_not_block_its_own_pod() {
+fn webhook_validates_and_follows_its_failure_policy() {
     let Some(cluster) = (have("openssl") && have("/usr/bin/python3"))
         .then(|| CriCluster::start(1))
         .flatten()
@@ -95,7 +96,6 @@ fn webhook_validates_follows_failure_policy_and_does_not_block_its_own_pod() {
             .0
             .kubectl(&["run", name, "--image=web", "--dry-run=server"])
     };
-    // The webhook was registered before its own pod existed, and it matches every pod.
     eventually("the webhook denies the pod", || {
         create("bad").stderr.contains("not this one")
     });
@@ -110,6 +110,13 @@ fn webhook_validates_follows_failure_policy_and_does_not_block_its_own_pod() {
         stderr.contains("failed calling webhook \"hook.example.com\""),
         "{stderr}"
     );
+    cluster.kubectl("create job blocked --image=web");
+    eventually("the Job controller is refused too", || {
+        cluster
+            .kubectl("get events")
+            .contains("failed calling webhook")
+    });
+    assert_eq!(cluster.kubectl("get pods -o name"), "");
     cluster.kubectl(r#"patch validatingwebhookconfiguration hook -p {"webhooks":[{"name":"hook.example.com","failurePolicy":"Ignore"}]}"#);
     eventually("the unreachable webhook is ignored", || {
         create("bad").success

@@ -114,8 +114,8 @@ pub(super) async fn write_batch(
     Ok(failed.into_iter().collect())
 }
 
-/// The pods whose write has failed, by UID. They do not fail the batch, because a later status may
-/// be that of the webhook's own pod.
+/// The pods whose write has failed, by UID. They do not fail the batch, because admission may
+/// accept the statuses of the other pods.
 #[derive(Default)]
 struct Failures {
     /// An admission webhook is unavailable.

@@ -172,16 +172,8 @@ impl AdmissionDispatcher<'_> {
                 }
             }
             Err(error) => {
-                let fenced = self.options.fence.is_some();
-                let fail_open = !hook.fails_closed
-                    || hook.may_bypass_when_unavailable(
-                        self.user,
-                        fenced,
-                        &self.target.resource_type,
-                        &self.target.namespace,
-                    );
                 let message = format!("failed calling webhook {:?}: {error}", hook.name);
-                if !fail_open {
+                if hook.fails_closed {
                     return Err(Status::internal(&message));
                 }
                 let resource = self.target.resource_type.group_resource();
@@ -189,7 +181,6 @@ impl AdmissionDispatcher<'_> {
                 tracing::warn!(
                     resource,
                     name,
-                    needed = hook.fails_closed,
                     "admitting the request without this webhook: {message}"
                 );
                 Ok(None)

@@ -22,7 +22,7 @@ use crate::authz::Checks;
 use crate::certificates::pkcs10::ParsedCsr;
 use crate::certificates::signer::ReloadableSigner;
 use crate::error::Result;
-use crate::request::options::server_write_options;
+use crate::request::options::{WriteOptions, server_write_options};
 use crate::request::user::server_user;
 use crate::storage::Target;
 use crate::util::env::EnvExt as _;
@@ -92,21 +92,41 @@ impl CsrController {
                         .map(drop),
                 );
             } else if self.next_state(&request, checks).is_some() {
-                let update = Update::internal(target, |live| {
-                    Ok(self
-                        .next_state(live, checks)
-                        .unwrap_or_else(|| live.clone()))
-                });
-                outcome = outcome.and(
-                    self.ctx
-                        .verbs
-                        .update(&server_user(), &update, &server_write_options())
-                        .await
-                        .map(drop),
-                );
+                outcome = outcome.and(self.advance(target, &request, checks).await);
             }
         }
         outcome
+    }
+
+    /// Approves or signs a CSR. As in Kubernetes, admission webhooks and policies can refuse that.
+    async fn advance(&self, target: Target, cached: &Value, checks: &Checks<'_>) -> Result<()> {
+        let is_approved = |request: &Value| csr::find_condition(request, "Approved").is_some();
+        let step = if is_approved(cached) {
+            "status"
+        } else {
+            "approval"
+        };
+        let subresource = target.resource_type.subresource(step).cloned();
+        let next = |live: &Value| {
+            // Another server may have taken this step, and the next one has another subresource.
+            let is_due = is_approved(live) == is_approved(cached);
+            let next = is_due.then(|| self.next_state(live, checks)).flatten();
+            Ok(next.unwrap_or_else(|| live.clone()))
+        };
+        let update = Update {
+            subresource,
+            is_internal: false,
+            ..Update::internal(target, next)
+        };
+        let options = WriteOptions {
+            is_internal: false,
+            ..server_write_options()
+        };
+        let verbs = &self.ctx.verbs;
+        verbs
+            .update(&server_user(), &update, &options)
+            .await
+            .map(drop)
     }
 
     /// Returns the CSR after its next step (approval or signing), or `None` if this controller has

@@ -4,9 +4,11 @@
 use std::time::Duration;
 
 use http::{Method, Response};
+use kontiki_base::kv::Kv as _;
 use kontiki_tree::{Value, json};
 
 use crate::common::{BOB_TOKEN, Server};
+use crate::helpers::assert_rejected;
 use crate::mock_server::{MockServer, patch_response};
 
 const ADMISSION_API: &str = "/apis/admissionregistration.k8s.io/v1";
@@ -41,7 +43,7 @@ fn webhook_spec(name: &str, client_config: Value, overrides: &Value) -> Value {
 
 impl Server {
     /// Creates a webhook configuration and waits for it to take effect.
-    async fn register_webhooks(&self, kind: &str, name: &str, webhooks: &[Value]) {
+    pub(crate) async fn register_webhooks(&self, kind: &str, name: &str, webhooks: &[Value]) {
         let object = json!({
             "apiVersion": "admissionregistration.k8s.io/v1",
             "kind": kind,
@@ -56,6 +58,47 @@ impl Server {
             .await;
         assert_eq!(code, 201, "{response}");
         self.activity.wait_until_idle().await;
+    }
+
+    /// Creates an object as the built-in controllers do: with a fencing term.
+    pub(crate) async fn create_as_controller(&self, path: &str, object: &Value) -> (u16, Value) {
+        let term = self.kv.status().term.to_string();
+        let headers = [
+            ("content-type", "application/json"),
+            ("kontiki-fence-term", &*term),
+        ];
+        let (code, _, body) = self
+            .send(Method::POST, path, &headers, object.to_string())
+            .await;
+        (code, serde_json::from_slice(&body).unwrap())
+    }
+}
+
+#[tokio::test]
+async fn unavailable_webhook_that_fails_closed_stops_controllers_and_nodes() {
+    for kind in [MUTATING, VALIDATING] {
+        let server = Server::start().await;
+        let account = json!({"metadata": {"name": "default"}});
+        let accounts = "/api/v1/namespaces/default/serviceaccounts";
+        server.must_create(accounts, account).await;
+        let overrides = json!({
+            "rules": [{
+                "operations": ["CREATE"],
+                "apiGroups": [""],
+                "apiVersions": ["v1"],
+                "resources": ["pods", "nodes"],
+            }],
+            "matchConditions": [],
+        });
+        let service = json!({"service": {"namespace": "default", "name": "absent"}});
+        let webhook = webhook_spec("w.test.io", service, &overrides);
+        server.register_webhooks(kind, "w", &[webhook]).await;
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "c"}]}});
+        let pod = server.create_as_controller("/api/v1/namespaces/default/pods", &pod);
+        assert_rejected(pod.await, 500, "failed calling webhook");
+        let node = json!({"metadata": {"name": "n"}});
+        let node = server.send_as("system:node:n", Method::POST, "/api/v1/nodes", node);
+        assert_rejected(node.await, 500, "failed calling webhook");
     }
 }
 

@@ -15,6 +15,7 @@ use kontiki_wait::eventually;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 
 use crate::common::Server;
+use crate::mock_server::MockServer;
 
 const CSRS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 
@@ -315,4 +316,47 @@ async fn status_certificate_must_be_x509_in_pem() {
             .await;
         assert_eq!(actual_code, code, "{text}: {response}");
     }
+}
+
+#[tokio::test]
+async fn webhook_can_refuse_automatic_approval_and_signing() {
+    let server = Server::start_with_security(&LocalKv::new(), signer_settings(false)).await;
+    let node = "system:node:n1";
+    let permission = "certificatesigningrequests/selfnodeclient";
+    server
+        .grant_permission(node, "create", GROUP, permission, &[])
+        .await;
+    let backend = MockServer::start_webhook(
+        |request| json!({"allowed": request["name"] != request["subResource"]}),
+    )
+    .await;
+    let webhook = json!({
+        "name": "w.test.io",
+        "clientConfig": backend.client_config("/"),
+        "rules": [{
+            "operations": ["UPDATE"],
+            "apiGroups": [GROUP],
+            "apiVersions": ["v1"],
+            "resources": ["certificatesigningrequests/*"],
+        }],
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    });
+    server
+        .register_webhooks("ValidatingWebhookConfiguration", "w", &[webhook])
+        .await;
+    // The controller takes them in this order.
+    for name in ["approval", "status", "z"] {
+        let (request, _) = new_csr(name, KUBELET_CLIENT_SIGNER, node, &["system:nodes"]);
+        assert_eq!(
+            server.send_as(node, Method::POST, CSRS, request).await.0,
+            201
+        );
+    }
+    eventually("the last certificate is issued", async || {
+        csr_status(&server, "z").await["certificate"].is_string()
+    })
+    .await;
+    assert_eq!(csr_status(&server, "approval").await, json!({}));
+    assert!(csr_status(&server, "status").await["certificate"].is_null());
 }

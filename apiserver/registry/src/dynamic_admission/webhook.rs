@@ -7,9 +7,7 @@ use super::client_config::{ClientConfig, ClientConfigError};
 use super::expression::MatchConditions;
 use super::matching::MatchCriteria;
 use super::review::SUPPORTED_REVIEW_VERSIONS;
-use crate::authz::User;
 use crate::json::{int_at, list_at, str_at};
-use crate::resource_type::ResourceType;
 
 /// The call timeout of a webhook that does not set `timeoutSeconds`.
 const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
@@ -69,39 +67,6 @@ impl Webhook {
             match_criteria: MatchCriteria::from_webhook(webhook),
         }
     }
-
-    /// Returns whether a write is admitted while the webhook is unavailable, even though its
-    /// failure policy is `Fail`.
-    ///
-    /// Without this exception, the webhook's own pods could never start again. It covers writes by
-    /// nodes and by controllers (administrators whose write is `fenced` by a leader term), either
-    /// in the namespace of the webhook's Service or to the objects that make a node and its volumes
-    /// usable. Writes by users are still rejected there, because controllers only carry out what
-    /// was admitted earlier.
-    pub fn may_bypass_when_unavailable(
-        &self,
-        user: &User,
-        fenced: bool,
-        resource_type: &ResourceType,
-        namespace: &str,
-    ) -> bool {
-        let Ok(ClientConfig {
-            service: Some((service_namespace, _)),
-            ..
-        }) = &self.client_config
-        else {
-            return false;
-        };
-        let is_control_plane =
-            user.node_name().is_some() || fenced && user.in_group("system:masters");
-        let is_needed_to_start_pods =
-            match (resource_type.group.as_str(), resource_type.kind.as_str()) {
-                ("", "Node") | ("storage.k8s.io", "CSINode" | "VolumeAttachment") => true,
-                ("", "PersistentVolume") => user.node_name().is_some(),
-                _ => namespace == service_namespace,
-            };
-        is_control_plane && is_needed_to_start_pods
-    }
 }
 
 #[cfg(test)]
@@ -111,62 +76,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unavailable_webhook_does_not_block_its_own_pods() {
-        let webhook_with = |client_config: Value| {
-            Webhook::from_configuration(
-                &json!({"webhooks": [{"name": "w", "clientConfig": client_config}]}),
-            )
-            .remove(0)
-        };
-        let webhook = webhook_with(json!({"service": {"namespace": "policy", "name": "s"}}));
-        let user = |name: &str, group: &str| User {
-            name: name.into(),
-            groups: vec![group.into()],
-            ..User::default()
-        };
-        let admin = user("admin", "system:masters");
-        let node = user("system:node:a", "system:nodes");
-        let bob = user("bob", "devs");
-        let resource_type = |plural: &str| {
-            crate::resource_table::Registry::builtin()
-                .resource_types()
-                .find(|resource_type| resource_type.plural == plural)
-                .unwrap()
-                .clone()
-        };
-        for (requester, fenced, resource, namespace, expected) in [
-            (&admin, true, "pods", "policy", true),
-            (&admin, true, "nodes", "", true),
-            (&admin, true, "persistentvolumes", "", false),
-            (&admin, true, "namespaces", "", false),
-            (&admin, true, "pods", "other", false),
-            (&admin, false, "pods", "policy", false),
-            (&node, false, "pods", "policy", true),
-            (&node, false, "persistentvolumes", "", true),
-            (&admin, true, "volumeattachments", "", true),
-            (&admin, false, "volumeattachments", "", false),
-            (&bob, true, "pods", "policy", false),
-        ] {
-            assert_eq!(
-                webhook.may_bypass_when_unavailable(
-                    requester,
-                    fenced,
-                    &resource_type(resource),
-                    namespace
-                ),
-                expected,
-                "{} {fenced} {resource} {namespace}",
-                requester.name
-            );
-        }
-        assert!(
-            !webhook_with(json!({"url": "https://a"})).may_bypass_when_unavailable(
-                &admin,
-                true,
-                &resource_type("pods"),
-                "policy"
-            )
-        );
+    fn webhook_fails_closed_by_default() {
+        let webhook = Webhook::from_json(&json!({"clientConfig": {"url": "https://a"}}));
         assert_eq!(
             (
                 webhook.timeout_seconds,
