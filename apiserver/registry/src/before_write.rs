@@ -8,6 +8,7 @@ use kontiki_tree::{Value, json};
 
 use crate::accessor::Object;
 use crate::authz::User;
+use crate::disabled_fields::Precedent;
 use crate::field::{Errors, Path};
 use crate::json::{at, copy_at, ensure_map, min_json_len, remove_at, semantic_eq, set_at, str_at};
 use crate::resource_type::{ResourceType, Subresource};
@@ -25,6 +26,8 @@ pub struct CreateContext<'a> {
     pub now: &'a str,
     /// The requesting user.
     pub user: &'a User,
+    /// Whether the caller is one of the cluster's own controllers.
+    pub is_by_controller: bool,
     /// Five characters from [`NAME_SUFFIX_ALPHABET`] to append to `generateName`. Must be
     /// regenerated for every attempt.
     pub name_suffix: &'a str,
@@ -84,7 +87,8 @@ pub fn prepare_create(
         remove_at(obj, &["status"]);
         ensure_status(resource_type, obj);
     }
-    disabled_fields::drop_fields(resource_type, obj, None);
+    let precedent = Precedent::of_new(obj, ctx.is_by_controller);
+    disabled_fields::drop_fields(resource_type, obj, precedent);
     (resource_type.strategy.defaults)(obj);
     set_time_defaults(resource_type, obj, &Value::Null, ctx.now);
     check_size(obj, None)?;
@@ -93,21 +97,25 @@ pub fn prepare_create(
     let mut errors = Errors::default();
     validation::meta::validate_object_meta(resource_type.meta_rules(), obj, &mut errors);
     (resource_type.strategy.validate)(obj, &mut errors);
-    if !disabled_fields::is_from_stored_template(obj) {
-        validate_pod_formats(resource_type, obj, &mut errors);
-    }
+    let is_from_template = matches!(precedent, Precedent::Template);
+    validate_pod_formats(resource_type, obj, is_from_template, &mut errors);
     (resource_type.strategy.validate_create)(obj, &mut errors);
     reject_if_invalid(resource_type, obj, &errors)?;
     stored_form::apply(&resource_type.gvk(), obj, &Value::Null);
     Ok(())
 }
 
-fn validate_pod_formats(resource_type: &ResourceType, obj: &Value, errors: &mut Errors) {
+fn validate_pod_formats(
+    resource_type: &ResourceType,
+    obj: &Value,
+    is_from_template: bool,
+    errors: &mut Errors,
+) {
     if let Some((&"spec", path)) = gaps::pod_spec_path(resource_type).split_last()
         && at(obj, path).is_object()
     {
         let pod = FieldValue::new(at(obj, path), Path::new(&path.join(".")));
-        validation::pod::formats::validate_formats(&pod, errors);
+        validation::pod::formats::validate_formats(&pod, is_from_template, errors);
     }
 }
 
@@ -222,7 +230,7 @@ pub fn prepare_update(
     }
     dedup_owner_references(obj);
     let is_status = restrict_to_endpoint(resource_type, obj, old, sub);
-    disabled_fields::drop_fields(resource_type, obj, Some(old));
+    disabled_fields::drop_fields(resource_type, obj, Precedent::Object(old));
     match resource_type.strategy.status_defaults {
         Some(status_defaults) if is_status => status_defaults(obj),
         _ => (resource_type.strategy.defaults)(obj),
@@ -259,7 +267,7 @@ pub fn prepare_update(
     } else {
         add_ratcheted_errors(obj, old, &mut errors, |object, errors| {
             (resource_type.strategy.validate)(object, errors);
-            validate_pod_formats(resource_type, object, errors);
+            validate_pod_formats(resource_type, object, false, errors);
         });
         match sub {
             None => (resource_type.strategy.validate_update)(obj, old, &mut errors),

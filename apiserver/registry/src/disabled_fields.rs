@@ -225,9 +225,43 @@ static PATTERNS: LazyLock<Vec<Vec<Segment>>> = LazyLock::new(|| {
     FIELDS.iter().map(segments).collect()
 });
 
-/// Returns the warnings for the fields that [`drop_fields`] removes from this write. `old` is the
-/// stored object, if there is one.
-pub fn warnings(resource_type: &ResourceType, object: &Value, old: Option<&Value>) -> Vec<String> {
+/// The stored data whose disabled fields a write may keep.
+#[derive(Clone, Copy, Debug)]
+pub enum Precedent<'a> {
+    /// A client creates the object.
+    None,
+    /// A built-in controller creates the object, and has copied its pod spec from a stored template.
+    ///
+    /// A template that an earlier version stored may use a disabled field. Its pods must still be
+    /// created, and its ReplicaSets must equal it: otherwise the Deployment controller sees a hash
+    /// collision and creates ReplicaSets without end.
+    Template,
+    /// The write replaces this object.
+    Object(&'a Value),
+}
+
+impl Precedent<'_> {
+    /// Anyone can write an owner reference, so only that of a built-in controller counts.
+    pub fn of_new(object: &Value, is_by_controller: bool) -> Self {
+        let is_workload = |owner: &Value| {
+            matches!(str_at(owner, &["apiVersion"]), "apps/v1" | "batch/v1")
+                || str_at(owner, &["kind"]) == "ReplicationController"
+        };
+        let mut owners = list_at(object, &["metadata", "ownerReferences"]).iter();
+        if is_by_controller && owners.any(|o| bool_at(o, &["controller"]) && is_workload(o)) {
+            Self::Template
+        } else {
+            Self::None
+        }
+    }
+}
+
+/// Returns the warnings for the fields that [`drop_fields`] removes from this write.
+pub fn warnings(
+    resource_type: &ResourceType,
+    object: &Value,
+    precedent: Precedent<'_>,
+) -> Vec<String> {
     let describe = |(field, path): (&DisabledField, Vec<&str>)| {
         let display_path = path.join(".").replace(".*", "[*]");
         let dropped = if field.drops_parent {
@@ -240,15 +274,15 @@ pub fn warnings(resource_type: &ResourceType, object: &Value, old: Option<&Value
             field.gate
         )
     };
-    fields_to_drop(resource_type, object, old)
+    fields_to_drop(resource_type, object, precedent)
         .into_iter()
         .map(describe)
         .collect()
 }
 
 /// Removes the disabled fields that the stored object does not already use.
-pub fn drop_fields(resource_type: &ResourceType, object: &mut Value, old: Option<&Value>) {
-    for (field, path) in fields_to_drop(resource_type, object, old) {
+pub fn drop_fields(resource_type: &ResourceType, object: &mut Value, precedent: Precedent<'_>) {
+    for (field, path) in fields_to_drop(resource_type, object, precedent) {
         let depth = if field.drops_parent {
             path.len() - 1
         } else {
@@ -264,13 +298,17 @@ pub fn drop_fields(resource_type: &ResourceType, object: &mut Value, old: Option
 fn fields_to_drop(
     resource_type: &ResourceType,
     object: &Value,
-    old: Option<&Value>,
+    precedent: Precedent<'_>,
 ) -> Vec<(&'static DisabledField, Vec<&'static str>)> {
+    let old = match precedent {
+        Precedent::Object(old) => Some(old),
+        Precedent::None | Precedent::Template => None,
+    };
     let spec_path = pod_spec_path(resource_type);
     let pod_spec = at(object, spec_path);
     let checks_pod_spec = pod_spec.is_object()
         && !old.is_some_and(|old| at(old, spec_path).is_same(pod_spec))
-        && !is_from_stored_template(object);
+        && !matches!(precedent, Precedent::Template);
     let mut found: Vec<(_, Vec<&str>)> = Vec::new();
     let mut trail = Vec::new();
     for (field, pattern) in FIELDS.iter().zip(&*PATTERNS) {
@@ -323,22 +361,6 @@ fn visit(
     }
 }
 
-/// Whether a built-in workload controls the object, and so supplied its pod spec from a stored
-/// template.
-///
-/// A template that an earlier version stored may use a disabled field. Its pods must still be
-/// created, and its ReplicaSets must equal it: otherwise the Deployment controller sees a hash
-/// collision and creates ReplicaSets without end.
-pub(crate) fn is_from_stored_template(object: &Value) -> bool {
-    let is_workload = |owner: &Value| {
-        matches!(str_at(owner, &["apiVersion"]), "apps/v1" | "batch/v1")
-            || str_at(owner, &["kind"]) == "ReplicationController"
-    };
-    list_at(object, &["metadata", "ownerReferences"])
-        .iter()
-        .any(|owner| bool_at(owner, &["controller"]) && is_workload(owner))
-}
-
 /// Whether the path leads to a value other than the empty string.
 fn is_set(value: &Value, path: &[&str]) -> bool {
     match (path, value) {
@@ -377,9 +399,9 @@ mod tests {
     use super::*;
     use crate::resource_table::Registry;
 
-    fn after_drop(resource_type: &ResourceType, object: &Value, old: Option<&Value>) -> Value {
+    fn after_drop(resource_type: &ResourceType, object: &Value, precedent: Precedent<'_>) -> Value {
         let mut object = object.clone();
-        drop_fields(resource_type, &mut object, old);
+        drop_fields(resource_type, &mut object, precedent);
         object
     }
 
@@ -405,10 +427,14 @@ mod tests {
                 let object = path.iter().rev().fold(json!({}), wrap);
                 let unknown = crate::decode::unknown_fields(resource_type, &object);
                 assert!(unknown.is_empty(), "{path:?}");
-                assert_eq!(warnings(resource_type, &object, None).len(), 1, "{path:?}");
+                assert_eq!(
+                    warnings(resource_type, &object, Precedent::None).len(),
+                    1,
+                    "{path:?}"
+                );
                 assert!(is_set(&object, &path), "{path:?}");
                 assert!(
-                    !is_set(&after_drop(resource_type, &object, None), &path),
+                    !is_set(&after_drop(resource_type, &object, Precedent::None), &path),
                     "{path:?}"
                 );
             }
@@ -436,10 +462,10 @@ mod tests {
                 "schedulingGroup": { "podGroupName": "g" },
             },
         });
-        assert_eq!(after_drop(&pods, &pod, Some(&pod)), pod);
-        assert!(warnings(&pods, &pod, Some(&pod)).is_empty());
+        assert_eq!(after_drop(&pods, &pod, Precedent::Object(&pod)), pod);
+        assert!(warnings(&pods, &pod, Precedent::Object(&pod)).is_empty());
         assert!(
-            after_drop(&pods, &pod, Some(&json!({"spec": {}})))["spec"]["schedulingGroup"]
+            after_drop(&pods, &pod, Precedent::Object(&json!({"spec": {}})))["spec"]["schedulingGroup"]
                 .is_null()
         );
     }
@@ -452,15 +478,20 @@ mod tests {
         let spec = json!({
             "schedulingGroup": { "podGroupName": "g" },
         });
-        for (api_version, is_kept) in [("apps/v1", true), ("example.com/v1", false)] {
+        for (api_version, is_by_controller, is_kept) in [
+            ("apps/v1", true, true),
+            ("apps/v1", false, false),
+            ("example.com/v1", true, false),
+        ] {
             let owner =
                 json!({"apiVersion": api_version, "kind": "Deployment", "controller": true});
             let replica_set = json!({
                 "metadata": { "ownerReferences": [owner] },
                 "spec": { "template": { "spec": spec } },
             });
+            let precedent = Precedent::of_new(&replica_set, is_by_controller);
             assert_eq!(
-                after_drop(&replica_sets, &replica_set, None) == replica_set,
+                after_drop(&replica_sets, &replica_set, precedent) == replica_set,
                 is_kept,
                 "{api_version}"
             );
@@ -477,6 +508,6 @@ mod tests {
                 "dataSourceRef": { "kind": "PersistentVolumeClaim", "name": "c", "namespace": "" },
             },
         });
-        assert_eq!(after_drop(&pvcs, &pvc, None), pvc);
+        assert_eq!(after_drop(&pvcs, &pvc, Precedent::None), pvc);
     }
 }

@@ -12,6 +12,7 @@ use kontiki_registry::admission::{DefaultPlugin, Request, node_restriction, topo
 use kontiki_registry::authz::User;
 use kontiki_registry::before_write::{self, CreateContext};
 use kontiki_registry::delete::DeleteOptions;
+use kontiki_registry::disabled_fields::Precedent;
 use kontiki_registry::dynamic_admission::matching::Operation;
 use kontiki_registry::resource_type::Subresource;
 use kontiki_registry::status::Status;
@@ -169,12 +170,17 @@ impl AdmissionChain {
             uid: self.env.random_uid(),
             now: &now,
             user,
+            // Controllers have the server's certificate, and fence their writes with its term.
+            is_by_controller: user.in_group("system:masters") && options.fence.is_some(),
             name_suffix: &suffix,
             namespace: &target.namespace,
         };
-        options
-            .warnings
-            .add(&disabled_fields::warnings(resource_type, &object, None));
+        let precedent = Precedent::of_new(&object, context.is_by_controller);
+        options.warnings.add(&disabled_fields::warnings(
+            resource_type,
+            &object,
+            precedent,
+        ));
         before_write::prepare_create(resource_type, &mut object, &context)?;
         json::set_at(&mut object, MANAGED_FIELDS, managed_fields);
         codec::prune_empty_metadata(&mut object);
@@ -276,7 +282,7 @@ impl AdmissionChain {
         options.warnings.add(&disabled_fields::warnings(
             resource_type,
             &object,
-            Some(old),
+            Precedent::Object(old),
         ));
         before_write::prepare_update(resource_type, &mut object, old, subresource, &now)?;
         if let Some(custom) = &custom {

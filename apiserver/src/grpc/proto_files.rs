@@ -137,6 +137,7 @@ fn validated(crd: &Value) -> Result<Value, Status> {
         uid: String::new(),
         now: "1970-01-01T00:00:00Z",
         user: &server_user(),
+        is_by_controller: false,
         name_suffix: "",
         namespace: "",
     };

@@ -80,6 +80,7 @@ mod seeded_faults;
 mod service_account_tokens;
 mod storage_migration;
 mod store_watch_failures;
+mod stored_templates;
 mod streams;
 mod survey;
 mod transact;

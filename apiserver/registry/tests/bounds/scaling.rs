@@ -33,6 +33,7 @@ pub(crate) fn create(resource_type: &ResourceType, object: &mut Value) -> Result
             uid: "u".into(),
             now: NOW,
             user: &user,
+            is_by_controller: false,
             name_suffix: "abcde",
             namespace: "n",
         },

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use kontiki_base::object::Gvk;
+use kontiki_registry::disabled_fields::Precedent;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
@@ -120,7 +121,8 @@ impl Sample {
             Some(old) => update(resource_type, old, sent.clone()),
             None => create(resource_type, sent.clone()),
         };
-        let mut all_warnings = disabled_fields::warnings(resource_type, &sent, old.as_ref());
+        let precedent = old.as_ref().map_or(Precedent::None, Precedent::Object);
+        let mut all_warnings = disabled_fields::warnings(resource_type, &sent, precedent);
         if let Ok(stored) = &result {
             all_warnings.extend(warnings::for_object(resource_type, stored));
             all_warnings.extend(

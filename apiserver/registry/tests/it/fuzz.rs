@@ -202,6 +202,7 @@ fn run_lifecycle(resource_type: &ResourceType, obj: Value, other: Value) -> bool
         uid: "u".into(),
         now: NOW,
         user: &user,
+        is_by_controller: false,
         name_suffix: "abcde",
         namespace: ns,
     };

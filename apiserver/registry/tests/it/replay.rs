@@ -144,6 +144,7 @@ impl Server {
             uid,
             now: NOW,
             user: &User::default(),
+            is_by_controller: false,
             name_suffix: "abcde",
             namespace: &route.namespace,
         };

@@ -301,6 +301,7 @@ fn create(resource_type: &ResourceType) -> Value {
         uid: "u".into(),
         now: NOW,
         user: &User::default(),
+        is_by_controller: false,
         name_suffix: "abcde",
         namespace: ns,
     };

@@ -281,13 +281,13 @@ fn new_csi_driver_and_service_cidr_have_no_generation() {
 }
 
 #[test]
-fn pod_of_an_invalid_stored_template_can_be_created_and_orphaned() {
-    let mut pod = pod();
+fn pod_of_an_invalid_stored_template_can_be_orphaned() {
+    let mut pod = created("v1", "Pod", pod());
     pod["spec"]["securityContext"]["windowsOptions"] = json!({"runAsUserName": ""});
     pod["metadata"]["ownerReferences"] = json!([
         {"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j", "controller": true},
     ]);
-    updated(&created("v1", "Pod", pod), "/metadata/ownerReferences=");
+    updated(&pod, "/metadata/ownerReferences=");
 }
 
 #[test]

@@ -116,6 +116,7 @@ pub(crate) fn create(resource_type: &ResourceType, body: Value) -> Result<Value,
         uid: "u".into(),
         now: NOW,
         user: &User::default(),
+        is_by_controller: false,
         name_suffix: "abcde",
         namespace,
     };

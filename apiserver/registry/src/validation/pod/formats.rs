@@ -1,5 +1,5 @@
-//! Rules that a template stored by an earlier version may violate. They apply to what clients
-//! write, but not to the pods, ReplicaSets and Jobs that controllers create from a template.
+//! Rules that a template stored by an earlier version may violate. The pods, ReplicaSets and Jobs
+//! that controllers create from a template are exempt from those that do not protect the node.
 
 use std::sync::LazyLock;
 
@@ -22,13 +22,15 @@ const MAX_ISCSI_INTERFACE_BYTES: usize = 64;
 const MAX_QUOBYTE_TENANT_BYTES: usize = 64;
 
 /// Validates a pod or a pod template.
-pub(crate) fn validate_formats(pod: &FieldValue<'_>, errors: &mut Errors) {
+pub(crate) fn validate_formats(pod: &FieldValue<'_>, is_from_template: bool, errors: &mut Errors) {
     let spec = pod.get("spec");
-    super::windows::validate_windows_options(&spec, errors);
-    validate_seccomp_paths(&pod.get("metadata").get("annotations"), errors);
-    for volume in spec.get("volumes").items() {
-        validate_in_tree_source(&volume, volume.get("name").text(), errors);
+    if !is_from_template {
+        super::windows::validate_windows_options(&spec, errors);
+        for volume in spec.get("volumes").items() {
+            validate_in_tree_source(&volume, volume.get("name").text(), errors);
+        }
     }
+    validate_seccomp_paths(&pod.get("metadata").get("annotations"), errors);
     if spec.value["hostUsers"] == false {
         all_containers(&spec)
             .map(|container| container.get("volumeDevices"))

@@ -9,7 +9,7 @@
 //! - `handlers`: probes and lifecycle hooks.
 //! - `resources`: container and pod-level requests and limits.
 //! - `affinity`: node selectors, affinities, tolerations and topology spread constraints.
-//! - `formats`, `windows`: the rules that pods of a stored template are exempt from.
+//! - `formats`, `windows`: the rules that a stored template may violate.
 //! - `security`: security contexts, sysctls and OS-specific restrictions.
 
 pub mod affinity;
