@@ -15,11 +15,11 @@ use super::authorizer::Authorizer;
 use super::request::AccessRequest;
 use crate::error::Result;
 
-/// The object history makes two checks for each resource type.
+/// The object history makes three checks for each resource type.
 const MAX_CHECKS: usize = 2_048;
 
 pub(crate) struct Checks<'a> {
-    authorizer: &'a Authorizer,
+    pub(super) authorizer: &'a Authorizer,
     state: Mutex<State>,
 }
 

@@ -7,6 +7,7 @@
 //! - `rbac`: the index of roles and bindings.
 //! - `webhook`: sends SubjectAccessReviews.
 //! - `checks`: decisions for code that cannot wait for a webhook.
+//! - `past`: how far back a permission to read reaches.
 //! - `escalation`: who may write roles and bindings.
 
 mod authorizer;
@@ -14,6 +15,7 @@ mod checks;
 pub(crate) mod config;
 mod escalation;
 mod node_authorizer;
+pub(crate) mod past;
 mod rbac;
 mod request;
 mod webhook;

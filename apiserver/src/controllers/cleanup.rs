@@ -1,12 +1,12 @@
 //! Periodic cleanup, so that neither the server nor the store grows over time: trims the caches,
-//! and attaches leases to objects that should expire but have none.
+//! expires recent revisions, and attaches leases to objects that should expire but have none.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::kv::{Compare, KeyValue, KvError, Op, PutReq, RangeReq, Txn};
-use kontiki_base::{KeyRange, LeaseId};
+use kontiki_base::{KeyRange, LeaseId, Revision};
 use kontiki_registry::resource_type::ResourceType;
 
 use super::context::ControllerContext;
@@ -14,6 +14,7 @@ use crate::authz::Authorizer;
 use crate::storage::cache::{MAX_PAGE_OBJECTS, key_after};
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(15);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of keys that get a lease in one transaction. etcd allows at most 128 operations.
 const MAX_KEYS_PER_TXN: usize = 100;
 
@@ -26,7 +27,14 @@ pub(crate) async fn run(ctx: ControllerContext, authorizer: Arc<Authorizer>) {
         .filter(|resource_type| resource_type.strategy.ttl_seconds.is_some())
         .cloned()
         .collect();
+    while ctx.storage.watch_cache.applied_revision() == Revision::ZERO {
+        ctx.env.sleep(STARTUP_POLL_INTERVAL).await;
+    }
     loop {
+        let revision = ctx.storage.watch_cache.applied_revision();
+        ctx.verbs
+            .recent_revisions
+            .record(ctx.env.now_mono(), revision);
         ctx.env.sleep(CLEANUP_INTERVAL).await;
         let registry = ctx.storage.registry();
         let stored = registry

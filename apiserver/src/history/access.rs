@@ -1,4 +1,5 @@
-//! Which changes a user may read: those of the objects that the user may read now.
+//! Which changes a user may read: those of the objects that the user may read now, since that was
+//! granted (see [`crate::authz::past`]).
 //!
 //! A namespace can be deleted and created again for another tenant. Permissions within a namespace
 //! therefore reach back only to its creation.
@@ -8,6 +9,7 @@ use kontiki_base::kv::{Consistency, Kv};
 use kontiki_registry::authz::{Target, User};
 
 use super::scan::Filter;
+use crate::authz::past::{HISTORY_VERB, is_secret};
 use crate::authz::{AccessDetails, Authorizer, Checks};
 use crate::error::Result;
 use crate::storage::get::namespace_created;
@@ -56,7 +58,42 @@ impl Access<'_> {
         };
         self.authorizer
             .check_access(self.user, verb, target, AccessDetails::default())
+            .await?;
+        self.check_past().await
+    }
+
+    /// Fails with 403 if the user may see only the present of the filter's resource.
+    pub(super) async fn check_past(&self) -> Result<()> {
+        let Some((group, plural)) = &self.filter.resource else {
+            return Ok(());
+        };
+        let (verb, target) = self.verb_and_target(group, plural, self.namespace());
+        if !is_secret(target)
+            && self
+                .authorizer
+                .granted_at(self.user, verb, target)
+                .is_some()
+        {
+            return Ok(());
+        }
+        self.authorizer
+            .check_access(self.user, HISTORY_VERB, target, AccessDetails::default())
             .await
+    }
+
+    /// Returns the revision after which the user may see the changes of a resource.
+    pub(super) fn granted_at(&self, group: &str, plural: &str) -> i64 {
+        let (verb, target) = self.verb_and_target(group, plural, self.namespace());
+        // The changes of all resources come without their objects, so they reveal no Secret.
+        let names_only = self
+            .filter
+            .resource
+            .is_none()
+            .then(|| self.authorizer.granted_at(self.user, verb, target));
+        let since = names_only
+            .flatten()
+            .or_else(|| self.checks.readable_since(self.user, verb, target));
+        since.map_or(i64::MAX, Revision::get)
     }
 
     fn is_allowed_in(&self, group: &str, plural: &str, namespace: &str) -> bool {

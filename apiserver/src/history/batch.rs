@@ -62,7 +62,7 @@ impl Batch {
         let mut encoded = EncodedBatch::default();
         for ((class, resource), segment) in self.segments {
             // The compressed size would show what one user's Secret has in common with another's.
-            let is_compressed = !(resource.group.is_empty() && resource.plural == "secrets");
+            let is_compressed = !resource.is("", "secrets");
             let stored = Bytes::from(if is_compressed {
                 zstd::bulk::compress(&segment.records, COMPRESSION_LEVEL)
                     .map_err(|error| KvError::Internal(format!("cannot compress: {error}")))?

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kontiki_base::kv::{KeyValue, KvError};
+use kontiki_base::kv::{DeleteReq, KeyValue, KvError, Op, PutReq};
 use kontiki_base::{KeyRange, Revision};
 use kontiki_machinery::hash::fnv64;
 use kontiki_proto::api::EventType;
@@ -153,9 +153,16 @@ pub(super) struct ResourceId {
     pub(super) group: String,
     #[prost(string, tag = "2")]
     pub(super) plural: String,
-    /// Without the final slash.
+    /// Without the final slash. A segment that has been rewritten has another element here, so that
+    /// its chunks have new keys.
     #[prost(string, tag = "3")]
     pub(super) key_prefix: String,
+}
+
+impl ResourceId {
+    pub(super) fn is(&self, group: &str, plural: &str) -> bool {
+        self.group == group && self.plural == plural
+    }
 }
 
 /// One change of one object.
@@ -227,4 +234,19 @@ pub(super) fn decode<T: prost::Message + Default>(kv: &KeyValue) -> Result<T, Kv
 
 pub(super) fn corrupt(key: &[u8], cause: &dyn std::fmt::Display) -> KvError {
     KvError::Corrupt(format!("cannot decode {}: {cause}", key.escape_ascii()))
+}
+
+pub(super) fn put(key: Bytes, value: Vec<u8>) -> Op {
+    Op::Put(PutReq {
+        key,
+        value: value.into(),
+        ..PutReq::default()
+    })
+}
+
+pub(super) fn delete(range: KeyRange) -> Op {
+    Op::Delete(DeleteReq {
+        range,
+        prev_kv: false,
+    })
 }

@@ -16,12 +16,14 @@
 //! - `recorder`: the leader's loop.
 //! - `scan`: reads changes, newest first.
 //! - `access`: which changes a user may read.
+//! - `forget`: removes one object's changes.
 //! - `queries`: [`History`], with pages of changes and lists at a time.
 
 mod access;
 mod batch;
 mod classify;
 mod clock;
+mod forget;
 mod layout;
 pub(crate) mod queries;
 pub(crate) mod recorder;

@@ -15,6 +15,7 @@ use kontiki_registry::status::Status;
 
 use super::access::Access;
 use super::classify::begins_deletion;
+use super::forget::{self, Forgotten};
 use super::layout::{Change, ResourceId};
 pub(crate) use super::scan::Filter;
 use super::scan::Scan;
@@ -79,6 +80,18 @@ impl History {
         }
     }
 
+    /// Removes the changes of the object that the filter names. The caller must have authorized the
+    /// request.
+    pub(crate) async fn forget(&self, filter: &Filter) -> Result<Forgotten> {
+        self.check_is_recorded(filter)?;
+        if filter.name.is_empty() {
+            return Err(Status::bad_request(
+                "only the history of one object can be deleted: give its resource and its name",
+            ));
+        }
+        forget::run(&*self.verbs.storage.kv, &*self.verbs.env, filter).await
+    }
+
     /// Returns one page of changes, newest first. A page never splits a revision.
     pub(crate) async fn list_changes(
         &self,
@@ -111,10 +124,22 @@ impl History {
         let filter = access.filter;
         let namespace_created = access.namespace_created(&*storage.kv).await?;
         let may_read = |id: &ResourceId| access.is_allowed(&id.group, &id.plural);
-        let is_visible = |change: &Change| {
-            let ResourceId { group, plural, .. } = &*change.resource;
-            change.record.revision >= namespace_created
-                || access.is_allowed_everywhere(group, plural)
+        let mut granted_at = BTreeMap::new();
+        let mut last_hidden_ms = 0;
+        let mut is_visible = |Change {
+                                  resource, record, ..
+                              }: &Change| {
+            let ResourceId { group, plural, .. } = &**resource;
+            let granted_at = granted_at
+                .entry(resource.clone())
+                .or_insert_with(|| access.granted_at(group, plural));
+            let is_visible = record.revision > *granted_at
+                && (record.revision >= namespace_created
+                    || access.is_allowed_everywhere(group, plural));
+            if !is_visible {
+                last_hidden_ms = record.time_ms.max(last_hidden_ms);
+            }
+            is_visible
         };
         let mut scan = Scan::open(&*storage.kv, &**env, filter, &may_read).await?;
         let mut page = PageBuilder::new(limit, filter.resource.is_some());
@@ -124,7 +149,7 @@ impl History {
             };
             let added: usize = changes.iter().map(Change::object_bytes).sum();
             scan.reserve(BYTE_COPIES * (page.bytes + added)).await?;
-            if let Some(next_revision) = page.extend(changes.into_iter().filter(is_visible)) {
+            if let Some(next_revision) = page.extend(changes.into_iter().filter(&mut is_visible)) {
                 break next_revision;
             }
             if scan.scanned_bytes > limits::MAX_HISTORY_SCAN_BYTES {
@@ -133,11 +158,12 @@ impl History {
         };
         memory::hold_until_sent(page.bytes);
         let state = scan.state;
+        let complete_since_ms = state.complete_since_ms.max(last_hidden_ms);
         let head = api::ChangePage {
             next_revision,
             now_ms: env.now_wall().0,
-            complete_since_ms: state.complete_since_ms,
-            routine_since_ms: state.routine_since_ms.max(state.complete_since_ms),
+            complete_since_ms,
+            routine_since_ms: state.routine_since_ms.max(complete_since_ms),
         };
         Ok((head, page.changes))
     }
@@ -206,7 +232,10 @@ impl History {
             user,
             filter,
         };
+        access.check_past().await?;
         let ResourceType { group, plural, .. } = resource_type;
+        let granted_at = access.checks.run(|_| access.granted_at(group, plural));
+        let granted_at = granted_at.await?;
         let everywhere = access
             .checks
             .run(|_| access.is_allowed_everywhere(group, plural));
@@ -226,6 +255,12 @@ impl History {
         let mut bytes = 0;
         while let Some(changes) = scan.next().await? {
             for Change { record, .. } in changes {
+                if record.revision <= granted_at {
+                    return Err(Status::expired(format!(
+                        "that time is before your permission was granted: choose {} or later",
+                        format_time(record.time_ms)
+                    )));
+                }
                 let key = resource_type.storage_key(&record.namespace, &record.name);
                 // Copy it, because the slice would keep its whole segment in memory.
                 let is_visible = record.revision >= visible_from;

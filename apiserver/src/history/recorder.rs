@@ -6,15 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use kontiki_base::env::Env;
-use kontiki_base::kv::{Compare, DeleteReq, Kv, KvError, Op, PutReq, Txn};
+use kontiki_base::kv::{Compare, Kv, KvError, Op, Txn};
 use kontiki_base::{KeyRange, Revision, Term, limits};
 use prost::Message as _;
 
 use super::batch::{Batch, CHUNK_BYTES};
 use super::clock::RecordingClock;
-use super::layout::{self, Class, STATE_KEY, State};
+use super::layout::{self, Class, STATE_KEY, State, delete, put};
 use super::retention::{HistorySettings, Inventory, StoredBatch};
 use super::scan::{Indexes, read_state};
 use super::transcribe::Transcriber;
@@ -289,19 +288,4 @@ impl<'a> Recorder<'a> {
             Err(KvError::Unavailable(format!("{STATE_KEY} has changed")))
         }
     }
-}
-
-fn put(key: Bytes, value: Vec<u8>) -> Op {
-    Op::Put(PutReq {
-        key,
-        value: value.into(),
-        ..PutReq::default()
-    })
-}
-
-fn delete(range: KeyRange) -> Op {
-    Op::Delete(DeleteReq {
-        range,
-        prev_kv: false,
-    })
 }

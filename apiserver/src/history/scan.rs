@@ -21,7 +21,8 @@ use crate::storage::store::CACHE_SYNC_TIMEOUT;
 
 const INDEX_PAGE_BATCHES: usize = 256;
 /// A batch can end with both states of the largest object, and its buffer grows by doubling.
-const BATCH_READ_BYTES: usize = 2 * (limits::MAX_HISTORY_BATCH_BYTES + 2 * limits::MAX_BODY_BYTES);
+pub(super) const BATCH_READ_BYTES: usize =
+    2 * (limits::MAX_HISTORY_BATCH_BYTES + 2 * limits::MAX_BODY_BYTES);
 
 const MISSING_CHUNK: &str =
     "a chunk is missing; to start a new history, delete the prefix /kontiki/history/ with etcdctl";
@@ -102,7 +103,7 @@ impl Filter {
         self.resource.as_ref().is_none_or(is_same)
     }
 
-    fn may_select(&self, segment: &SegmentIndex) -> bool {
+    pub(super) fn may_select(&self, segment: &SegmentIndex) -> bool {
         let may_contain = |name: &String| name.is_empty() || segment.may_contain(name);
         self.selects_resource(&segment.resource)
             && may_contain(&self.namespace)
@@ -116,9 +117,10 @@ impl Filter {
     fn selects(&self, change: &Change) -> bool {
         let record = &change.record;
         // Only the Namespace itself shows who has deleted all its contents.
-        let namespace = match change.resource.key_prefix.as_str() {
-            "/registry/namespaces" if self.resource.is_none() => &record.name,
-            _ => &record.namespace,
+        let namespace = if self.resource.is_none() && change.resource.is("", "namespaces") {
+            &record.name
+        } else {
+            &record.namespace
         };
         self.selects_resource(&change.resource)
             && (self.with_routine || !change.is_routine())
@@ -283,25 +285,11 @@ impl<'a> Scan<'a> {
         batch: i64,
         segment: &SegmentIndex,
     ) -> Result<Vec<Change>, KvError> {
-        let key = |chunk| class.chunk_key(batch, &segment.resource, chunk);
-        let corrupt = |cause: &dyn std::fmt::Display| layout::corrupt(&key(0), cause);
-        let mut stored = Vec::new();
-        for chunk in 0..segment.chunks {
-            let request = read_at(KeyRange::single(key(chunk)), self.at);
-            let found = self.kv.range(request).await?.kvs.pop();
-            let data = found.as_ref().and_then(|kv| kv.value.strip_prefix(&[0]));
-            stored.extend_from_slice(data.ok_or_else(|| corrupt(&MISSING_CHUNK))?);
-        }
-        if segment.is_compressed {
-            stored = zstd::decode_all(&stored[..]).map_err(|error| corrupt(&error))?;
-        }
-        self.scanned_bytes += stored.len();
+        let (records, bytes) = read_records(self.kv, self.at, class, batch, segment).await?;
+        self.scanned_bytes += bytes;
         let resource = Arc::new(segment.resource.clone());
-        let mut records = Bytes::from(stored);
         let mut changes = Vec::new();
-        while records.has_remaining() {
-            let record = Record::decode_length_delimited(&mut records);
-            let mut record = record.map_err(|error| corrupt(&error))?;
+        for mut record in records {
             record.time_ms = self.state.corrected(record.time_ms, self.elapsed_ms);
             let change = Change {
                 resource: resource.clone(),
@@ -315,7 +303,37 @@ impl<'a> Scan<'a> {
     }
 }
 
-fn not_ready(reason: &str) -> Status {
+/// Returns the records of a segment, oldest first, and their decompressed size.
+pub(super) async fn read_records(
+    kv: &dyn Kv,
+    at: Revision,
+    class: Class,
+    batch: i64,
+    segment: &SegmentIndex,
+) -> Result<(Vec<Record>, usize), KvError> {
+    let key = |chunk| class.chunk_key(batch, &segment.resource, chunk);
+    let corrupt = |cause: &dyn std::fmt::Display| layout::corrupt(&key(0), cause);
+    let mut stored = Vec::new();
+    for chunk in 0..segment.chunks {
+        let request = read_at(KeyRange::single(key(chunk)), at);
+        let found = kv.range(request).await?.kvs.pop();
+        let data = found.as_ref().and_then(|kv| kv.value.strip_prefix(&[0]));
+        stored.extend_from_slice(data.ok_or_else(|| corrupt(&MISSING_CHUNK))?);
+    }
+    if segment.is_compressed {
+        stored = zstd::decode_all(&stored[..]).map_err(|error| corrupt(&error))?;
+    }
+    let bytes = stored.len();
+    let mut rest = Bytes::from(stored);
+    let mut records = Vec::new();
+    while rest.has_remaining() {
+        let record = Record::decode_length_delimited(&mut rest);
+        records.push(record.map_err(|error| corrupt(&error))?);
+    }
+    Ok((records, bytes))
+}
+
+pub(super) fn not_ready(reason: &str) -> Status {
     let message = format!("the object history is not available: {reason}; please try again");
     Status::new(Code::Unavailable, message)
 }

@@ -1,5 +1,6 @@
 //! The object history in the REST API: `?history=true` and `?historyAt=TIME` on the URL of an object
-//! or a collection, and `/history` for all resources.
+//! or a collection, and `/history` for all resources. A `DELETE` of `/history` removes the changes
+//! of one object.
 //!
 //! Objects are returned only at their own URLs, so audit policies see who has read a Secret.
 
@@ -29,17 +30,21 @@ const SUMMARY_PATH: &str = "/history";
 
 /// What a request asks of the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HistoryRead {
+pub(crate) enum HistoryRequest {
     Changes,
     Objects,
+    Forget,
 }
 
-impl HistoryRead {
+impl HistoryRequest {
     /// Returns `None` for a request that does not concern the history.
     pub(crate) fn of(method: &Method, path: &Path, query: &Query) -> Result<Option<Self>> {
         let resource = match path {
             Path::NonResource(path) if path == SUMMARY_PATH && method == Method::GET => {
                 return Ok(Some(Self::Changes));
+            }
+            Path::NonResource(path) if path == SUMMARY_PATH && method == Method::DELETE => {
+                return Ok(Some(Self::Forget));
             }
             // The query of a connection belongs to its backend.
             Path::Resource(path) if !CONNECT_SUBRESOURCES.contains(&&*path.subresource) => path,
@@ -169,6 +174,25 @@ pub(crate) async fn serve_changes(
     };
     let body = serde_json::to_vec(&list)
         .map_err(|error| Status::internal(&format!("cannot encode the changes: {error}")))?;
+    Ok(respond(200, "application/json", body))
+}
+
+/// Removes the changes of the object that the query names.
+pub(crate) async fn serve_forget(history: &History, query: &Query) -> Result<Response<Body>> {
+    if query.has("dryRun") {
+        return Err(Status::bad_request(
+            "deleting an object's history has no dry run",
+        ));
+    }
+    let filter = Filter {
+        resource: Some((query.get("group").into(), query.get("resource").into())),
+        namespace: query.get("namespace").into(),
+        name: query.get("name").into(),
+        with_routine: true,
+        ..Filter::default()
+    };
+    let body = serde_json::to_vec(&history.forget(&filter).await?)
+        .map_err(|error| Status::internal(&format!("cannot encode the result: {error}")))?;
     Ok(respond(200, "application/json", body))
 }
 

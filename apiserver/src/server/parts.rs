@@ -153,6 +153,7 @@ impl Parts {
             exhaustion: Exhaustion::default(),
             watchers: metrics.watchers.clone(),
             locks: WriteLocks::default(),
+            recent_revisions: Default::default(),
             records_writers: config.history.is_some(),
         });
         let health = Arc::new(Health::new(

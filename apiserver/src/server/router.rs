@@ -19,7 +19,7 @@ use crate::memory;
 use crate::request::path::Path;
 use crate::request::request_info::RequestInfo;
 use crate::response::basic::{error_response, page_not_found};
-use crate::rest::history::{self, HistoryRead};
+use crate::rest::history::{self, HistoryRequest};
 use crate::rest::{RestApi, node_tunnel};
 use crate::storage::Storage;
 
@@ -101,15 +101,19 @@ impl RestRouter {
         } = info;
         let (parts, body) = request.into_parts();
         let aggregator = &self.aggregator;
-        match HistoryRead::of(&parts.method, &path, &query) {
+        match HistoryRequest::of(&parts.method, &path, &query) {
             Err(status) => return error_response(&status),
-            Ok(Some(HistoryRead::Changes)) => {
+            Ok(Some(HistoryRequest::Changes)) => {
                 let changes = history::serve_changes(&self.rest.history, &user, &path, &query);
                 let response = Box::pin(changes).await;
                 return response.unwrap_or_else(|status| error_response(&status));
             }
+            Ok(Some(HistoryRequest::Forget)) => {
+                let response = Box::pin(history::serve_forget(&self.rest.history, &query)).await;
+                return response.unwrap_or_else(|status| error_response(&status));
+            }
             // An aggregated API would ignore the time.
-            Ok(Some(HistoryRead::Objects)) if resource_type.is_none() => {
+            Ok(Some(HistoryRequest::Objects)) if resource_type.is_none() => {
                 return error_response(&Status::no_such_resource());
             }
             Ok(_) => {}

@@ -10,7 +10,7 @@
 //! - `read`: get and list.
 //! - `watch`, `resume`: watch, and the revisions from which a watch can resume.
 //! - `merged_watch`: one watch of several resources.
-//! - `past_revisions`: which revisions a tenant may read.
+//! - `past_revisions`, `recent_revisions`: which revisions a user may read.
 //! - `create`, `update`, `patch`, `delete`, `transact`: prepare writes and retry them.
 //! - `removal`: marks a pod as terminating before it is removed.
 //! - `rewrite`: stores an object again without changing it, for storage migration.
@@ -28,6 +28,7 @@ mod past_revisions;
 mod patch;
 mod quota;
 mod read;
+pub(crate) mod recent_revisions;
 mod removal;
 mod replay;
 mod resume;

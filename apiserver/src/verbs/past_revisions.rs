@@ -1,8 +1,11 @@
-//! Which past revisions a user may read.
+//! Which past revisions a user may read. An earlier revision counts as expired, to which clients react
+//! by listing again.
 //!
-//! A namespace can be deleted and created again for another tenant. Permissions within a namespace
-//! therefore reach back only to its creation. An earlier revision counts as expired, to which
-//! clients react by listing again.
+//! - A permission reaches back only to when it was granted.
+//! - The store keeps revisions much longer than Kubernetes' etcd. A user who may not read the object
+//!   history gets only the last five minutes, which watches and paginated lists need.
+//! - A namespace can be deleted and created again for another tenant. Permissions within a namespace
+//!   therefore reach back only to its creation.
 
 use kontiki_base::Revision;
 use kontiki_base::kv::Consistency;
@@ -11,6 +14,7 @@ use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
 use super::state::Verbs;
+use crate::authz::Checks;
 use crate::error::Result;
 use crate::request::options::WatchStart;
 use crate::storage::Target;
@@ -35,8 +39,10 @@ impl Verbs {
         } else {
             namespace
         };
-        let everywhere = authz::Target::for_resource(resource_type, subresource, "", name);
-        self.check_revision(user, "get", everywhere, namespace, revision)
+        let targets = [namespace.as_str(), ""].map(|namespace| {
+            authz::Target::for_resource(resource_type, subresource, namespace, name)
+        });
+        self.check_revision(user, "get", targets, namespace, revision)
             .await
     }
 
@@ -79,8 +85,10 @@ impl Verbs {
         revision: Revision,
     ) -> Result<()> {
         let name = selection.fields.exact_name().unwrap_or_default();
-        let everywhere = authz::Target::for_resource(&selection.resource_type, "", "", name);
-        self.check_revision(user, verb, everywhere, &selection.namespace, revision)
+        let targets = [selection.namespace.as_str(), ""].map(|namespace| {
+            authz::Target::for_resource(&selection.resource_type, "", namespace, name)
+        });
+        self.check_revision(user, verb, targets, &selection.namespace, revision)
             .await
     }
 
@@ -89,18 +97,36 @@ impl Verbs {
         &self,
         user: &User,
         verb: &str,
-        everywhere: authz::Target<'_>,
+        [target, everywhere]: [authz::Target<'_>; 2],
         namespace: &str,
         revision: Revision,
     ) -> Result<()> {
+        let too_old = |oldest: Revision, reason: &str| {
+            Err(Status::expired(format!(
+                "too old resource version: {revision} ({oldest}): {reason}"
+            )))
+        };
+        let granted = self.authorizer.granted_at(user, verb, target);
+        if let Some(granted) = granted.filter(|granted| revision < *granted) {
+            return too_old(granted, "it is older than your permission");
+        }
+        let recent = self.recent_revisions.oldest();
+        let recent = recent.unwrap_or_else(|| self.storage.watch_cache.applied_revision());
+        if revision < recent {
+            let checks = Checks::new(&self.authorizer);
+            let since = checks.run(|checks| checks.readable_since(user, verb, target));
+            if Box::pin(since).await?.is_none_or(|since| revision < since) {
+                return too_old(recent, "it needs a permission with the verb history");
+            }
+        }
         if namespace.is_empty() || self.authorizer.allows(user, verb, everywhere).await {
             return Ok(());
         }
         // This member has the binding that has authorized the request, so it has its namespace too.
         match namespace_created(&*self.storage.kv, namespace, Consistency::Serializable).await? {
-            Some(created) if revision < created => Err(Status::expired(format!(
-                "too old resource version: {revision} ({created}): it is older than the namespace"
-            ))),
+            Some(created) if revision < created => {
+                too_old(created, "it is older than the namespace")
+            }
             _ => Ok(()),
         }
     }

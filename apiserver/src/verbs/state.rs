@@ -7,6 +7,7 @@ use kontiki_registry::resource_type::ResourceType;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Mutex, MutexGuard};
 
+use super::recent_revisions::RecentRevisions;
 use crate::admission::AdmissionChain;
 use crate::authz::Authorizer;
 use crate::extensions::Converter;
@@ -28,6 +29,7 @@ pub(crate) struct Verbs {
     /// The number of active watches.
     pub(crate) watchers: Gauge,
     pub(crate) locks: WriteLocks,
+    pub(crate) recent_revisions: RecentRevisions,
     /// Whether commits store their user and time, for the object history.
     pub(crate) records_writers: bool,
 }

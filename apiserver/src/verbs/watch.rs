@@ -597,6 +597,7 @@ mod tests {
             exhaustion: Exhaustion::default(),
             watchers: Default::default(),
             locks: Default::default(),
+            recent_revisions: Default::default(),
             records_writers: false,
         })
     }

@@ -10,11 +10,12 @@ use kontiki_mvcc::{Command, LocalKv};
 use kontiki_proto::api;
 use kontiki_proto::api::history_client::HistoryClient;
 use kontiki_proto::api::list_changes_response::Item;
+use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use kontiki_wait::let_time_pass;
 
-use crate::common::{Pki, Server, config};
+use crate::common::{Pki, Server, config, rv};
 use crate::encryption::{aesgcm_provider, write_config};
 use crate::helpers::{SECRETS, assert_rejected, core_resource};
 
@@ -279,9 +280,6 @@ async fn next_tenant_of_a_namespace_does_not_see_the_previous_one() {
         .put("/api/v1/namespaces/shop/finalize", &terminating)
         .await;
     server.must_create("/api/v1/namespaces", shop).await;
-    server
-        .must_create(secrets, json!({"metadata": {"name": "new"}}))
-        .await;
     let binding = json!({
         "metadata": {"name": "eve"},
         "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
@@ -291,13 +289,16 @@ async fn next_tenant_of_a_namespace_does_not_see_the_previous_one() {
     server.must_create(bindings, binding).await;
     let get = async |path: &str| server.send_as("eve", Method::GET, path, Value::Null).await;
     eventually("the binding applies", async || get(secrets).await.0 == 200).await;
+    server
+        .must_create(secrets, json!({"metadata": {"name": "new"}}))
+        .await;
 
     let changes = format!("{secrets}?history=true");
     let past = format!("{secrets}?historyAt={earlier}");
     assert_eq!(column(get(&changes).await, "/name"), json!(["new"]));
-    assert_eq!(column(get(&past).await, "/metadata/name"), json!([]));
+    assert_rejected(get(&past).await, 410, "before your permission");
     let summary = get("/history?namespace=shop").await;
-    assert_eq!(column(summary, "/name"), json!(["eve", "new", "shop"]));
+    assert_eq!(column(summary, "/name"), json!(["new"]));
     assert_eq!(
         column(server.get(&past).await, "/metadata/name"),
         json!(["old"])
@@ -389,7 +390,12 @@ async fn history_of_secrets_is_encrypted_and_follows_key_rotation() {
     let secret = json!({"metadata": {"name": "s"}, "data": {"k": "hushhush"}});
     server.must_create(SECRETS, secret).await;
     server.delete(&format!("{SECRETS}/s"), &Value::Null).await;
-    wait_for_batch(&kv).await;
+    // This rewrites the batch under other keys.
+    server
+        .must_create(SECRETS, json!({"metadata": {"name": "t"}}))
+        .await;
+    let forget = "/history?resource=secrets&namespace=default&name=t";
+    assert_eq!(server.delete(forget, &Value::Null).await.0, 200);
     let count = async |text: &str| {
         let values = stored(&kv, "").await.into_iter().map(|kv| kv.value);
         let has_text = |value: &bytes::Bytes| String::from_utf8_lossy(value).contains(text);
@@ -509,4 +515,181 @@ async fn large_change_arrives_in_messages_that_a_default_client_accepts() {
     assert!(join(&[&parts[0].before, &parts[1].before]) == before);
     assert!(join(&[&parts[0].after, &parts[1].after]) == after);
     assert!(join(&[&parts[2].after]) == before);
+}
+
+#[tokio::test]
+async fn permission_reaches_back_only_to_when_it_was_granted() {
+    let server = start(&LocalKv::new(), A_DAY).await;
+    let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
+    let rule = |resource: &str| json!({"verbs": ["get", "list", "watch"], "apiGroups": [""], "resources": [resource]});
+    let subjects = |names: &[&str]| {
+        Vec::from_iter(
+            names
+                .iter()
+                .map(|name| json!({"kind": "User", "name": name})),
+        )
+    };
+    let role = json!({"metadata": {"name": "r"}, "rules": [rule("configmaps")]});
+    server.must_create(&format!("{rbac}/roles"), role).await;
+    let binding = json!({
+        "metadata": {"name": "r"},
+        "roleRef": {"kind": "Role", "name": "r"},
+        "subjects": subjects(&["ann"]),
+    });
+    server
+        .must_create(&format!("{rbac}/rolebindings"), binding)
+        .await;
+    let get = async |user: &str, query: &str| {
+        let path = format!("{CONFIG_MAPS}?{query}");
+        server.send_as(user, Method::GET, &path, Value::Null).await
+    };
+    eventually("ann may list", async || get("ann", "").await.0 == 200).await;
+    let old = rv(&server
+        .must_create(CONFIG_MAPS, config_map("a", "old"))
+        .await);
+    let past = format!("historyAt={}", now().await);
+    server
+        .delete(&format!("{CONFIG_MAPS}/a"), &Value::Null)
+        .await;
+    // Neither edit shortens the past of the user who was there before.
+    let rules = json!({"rules": [rule("pods"), rule("configmaps")]});
+    server.merge_patch(&format!("{rbac}/roles/r"), &rules).await;
+    let both = json!({"subjects": subjects(&["eve", "ann"])});
+    server
+        .merge_patch(&format!("{rbac}/rolebindings/r"), &both)
+        .await;
+    eventually("eve may list", async || get("eve", "").await.0 == 200).await;
+    server
+        .must_create(CONFIG_MAPS, config_map("b", "new"))
+        .await;
+
+    let changes = async |user| column(get(user, "history=true").await, "/name");
+    assert_eq!(changes("eve").await, json!(["b"]));
+    assert_eq!(changes("ann").await, json!(["b", "a", "a"]));
+    let exact = format!("resourceVersion={old}&resourceVersionMatch=Exact");
+    for query in [&past, &exact] {
+        assert_eq!(column(get("ann", query).await, "/data/k"), json!(["old"]));
+        assert_rejected(get("eve", query).await, 410, "your permission");
+    }
+    let (_, event) = get(
+        "eve",
+        &format!("watch=1&timeoutSeconds=1&resourceVersion={old}"),
+    )
+    .await;
+    assert!(
+        event["code"] == 410 || event["object"]["code"] == 410,
+        "{event}"
+    );
+    let channel = server
+        .grpc_channel(Some(server.pki.issue("eve", &[])))
+        .await;
+    let request = api::GetRequest {
+        r#ref: Some(api::ObjectRef {
+            resource: core_resource("configmaps"),
+            namespace: "default".into(),
+            name: "a".into(),
+            ..api::ObjectRef::default()
+        }),
+        revision: old,
+    };
+    let refused = ResourcesClient::new(channel)
+        .get(request)
+        .await
+        .unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::OutOfRange);
+}
+
+#[tokio::test]
+async fn earlier_contents_of_secrets_need_the_verb_history() {
+    let server = start(&LocalKv::new(), A_DAY).await;
+    let grant = async |verb| {
+        server
+            .grant_permission("eve", verb, "", "secrets", &[])
+            .await
+    };
+    let get = async |path: &str| server.send_as("eve", Method::GET, path, Value::Null).await;
+    let path = format!("{SECRETS}/s");
+    grant("get").await;
+    grant("list").await;
+    let secret = |value| json!({"metadata": {"name": "s"}, "data": {"k": value}});
+    server.must_create(SECRETS, secret("AAAA")).await;
+    let past = format!("{path}?historyAt={}", now().await);
+    server.merge_patch(&path, &secret("BBBB")).await;
+    let changes = format!("{path}?history=true");
+    for path in [&changes, &past] {
+        assert_rejected(get(path).await, 403, "cannot history");
+    }
+    assert_eq!(column(get("/history").await, "/name"), json!(["s", "s"]));
+
+    grant("history").await;
+    server.merge_patch(&path, &secret("CCCC")).await;
+    assert_eq!(
+        column(get(&changes).await, "/before/data/k"),
+        json!(["BBBB"])
+    );
+    assert_rejected(get(&past).await, 410, "before your permission");
+}
+
+#[tokio::test]
+async fn server_that_has_started_later_serves_old_revisions_of_secrets_only_with_the_verb_history()
+{
+    let kv = LocalKv::new();
+    let server = start(&kv, A_DAY).await;
+    for (user, verb) in [("eve", "list"), ("ann", "list"), ("ann", "history")] {
+        server
+            .grant_permission(user, verb, "", "secrets", &[])
+            .await;
+    }
+    let old = rv(&server
+        .must_create(SECRETS, json!({"metadata": {"name": "s"}}))
+        .await);
+    server.delete(&format!("{SECRETS}/s"), &Value::Null).await;
+    server.handle.shutdown().await;
+    let server = start(&kv, A_DAY).await;
+    let path = format!("{SECRETS}?resourceVersion={old}&resourceVersionMatch=Exact");
+    let list = async |user| server.send_as(user, Method::GET, &path, Value::Null).await;
+    eventually("the roles are loaded", async || list("ann").await.0 == 200).await;
+    assert_rejected(list("eve").await, 410, "the verb history");
+}
+
+#[tokio::test]
+async fn history_of_one_object_can_be_forgotten() {
+    let kv = LocalKv::new();
+    let server = start(&kv, A_DAY).await;
+    let large = "A".repeat(700_000);
+    for (name, value) in [("a", "hushhush"), ("b", &*large), ("c", "psstpsst")] {
+        let secret = json!({"metadata": {"name": name}, "data": {"k": value}});
+        server.must_create(SECRETS, secret).await;
+    }
+    let changed = json!({"data": {"k": "AAAA"}});
+    server.merge_patch(&format!("{SECRETS}/a"), &changed).await;
+    let forget = |name: &str| format!("/history?resource=secrets&namespace=default&name={name}");
+    let refused = server
+        .send_as("eve", Method::DELETE, &forget("a"), Value::Null)
+        .await;
+    assert_eq!(refused.0, 403);
+    assert_rejected(
+        server.delete(&forget(""), &Value::Null).await,
+        400,
+        "one object",
+    );
+    for (name, count, text, rest) in [
+        ("a", 2, "hushhush", json!(["c", "b"])),
+        ("c", 1, "psstpsst", json!(["b"])),
+    ] {
+        let result = server.delete(&forget(name), &Value::Null).await;
+        assert_eq!(result, (200, json!({"changes": count, "complete": true})));
+        let changes = server.get(&format!("{SECRETS}?history=true")).await;
+        assert_eq!(column(changes, "/name"), rest);
+        let values = stored(&kv, "").await;
+        assert!(
+            !values
+                .iter()
+                .any(|kv| String::from_utf8_lossy(&kv.value).contains(text))
+        );
+    }
+    assert_eq!(
+        server.get(&format!("{SECRETS}/a")).await.1["data"],
+        changed["data"]
+    );
 }

@@ -3,6 +3,7 @@
 //!
 //! - `rule`: matching of policy rules.
 //! - `escalation`: privilege escalation prevention for writes of roles and bindings.
+//! - `granted`: since when each rule and each subject has been in its role or binding.
 //! - `defaults`: the default roles and bindings of a new cluster.
 //! - [`node_access`]: the objects that a node may read without a role, because its pods need them.
 //! - [`advice`]: explains what is missing for a denied request.
@@ -10,6 +11,7 @@
 pub mod advice;
 mod defaults;
 mod escalation;
+mod granted;
 pub mod node_access;
 mod rule;
 
@@ -18,9 +20,11 @@ use std::sync::Arc;
 
 pub use defaults::{BootstrapObject, bootstrap_objects};
 pub use escalation::{EscalationError, Grant, check_escalation};
+use kontiki_base::Revision;
 use kontiki_tree::Value;
 pub use rule::PolicyRule;
 
+use self::granted::Granted;
 use crate::authz::{Decision, Target, User};
 use crate::json::{go_quote, list_at, str_at};
 
@@ -64,6 +68,8 @@ struct Binding {
     role_ref: (bool, String),
     /// Each subject, with its description for the reason of a decision.
     subjects: Vec<(Subject, String)>,
+    /// Since when the binding has had each subject.
+    bound_since: BTreeMap<Subject, Revision>,
 }
 
 /// A binding refers to a Role or ClusterRole that does not exist.
@@ -77,8 +83,8 @@ pub struct RoleNotFound {
 /// An index of all roles and bindings.
 #[derive(Clone, Debug, Default)]
 pub struct Policy {
-    cluster_roles: BTreeMap<String, Arc<Vec<PolicyRule>>>,
-    roles: BTreeMap<(String, String), Arc<Vec<PolicyRule>>>,
+    cluster_roles: BTreeMap<String, Arc<Granted>>,
+    roles: BTreeMap<(String, String), Arc<Granted>>,
     /// Keyed by namespace (empty for ClusterRoleBindings) and name.
     bindings: BTreeMap<(String, String), Arc<Binding>>,
     /// The bindings of each subject, keyed by the namespace in which they apply.
@@ -90,30 +96,19 @@ impl Policy {
     pub fn update(&mut self, kind: Kind, namespace: &str, name: &str, object: Option<&Value>) {
         let key = (namespace.to_owned(), name.to_owned());
         match kind {
-            Kind::ClusterRole => match object {
-                Some(role) => drop(
-                    self.cluster_roles
-                        .insert(key.1, Arc::new(PolicyRule::from_role(role))),
-                ),
-                None => drop(self.cluster_roles.remove(name)),
-            },
-            Kind::Role => match object {
-                Some(role) => drop(
-                    self.roles
-                        .insert(key, Arc::new(PolicyRule::from_role(role))),
-                ),
-                None => drop(self.roles.remove(&key)),
-            },
+            Kind::ClusterRole => update_role(&mut self.cluster_roles, key.1, object),
+            Kind::Role => update_role(&mut self.roles, key, object),
             Kind::ClusterRoleBinding | Kind::RoleBinding => self.update_binding(key, object),
         }
     }
 
     fn update_binding(&mut self, key: (String, String), object: Option<&Value>) {
-        if let Some(old) = self.bindings.remove(&key) {
+        let old = self.bindings.remove(&key);
+        if let Some(old) = &old {
             for (subject, _) in &old.subjects {
                 let index_key = (key.0.clone(), subject.clone());
                 if let Some(list) = self.by_subject.get_mut(&index_key) {
-                    list.retain(|binding| !Arc::ptr_eq(binding, &old));
+                    list.retain(|binding| !Arc::ptr_eq(binding, old));
                     if list.is_empty() {
                         self.by_subject.remove(&index_key);
                     }
@@ -129,7 +124,14 @@ impl Policy {
             str_at(object, &["roleRef", "kind"]) == "ClusterRole",
             str_at(object, &["roleRef", "name"]).to_owned(),
         );
+        let old = old.filter(|old| old.role_ref == role_ref);
+        let with_revision = |(subject, _): &(Subject, String)| {
+            let kept = old.as_ref().and_then(|old| old.bound_since.get(subject));
+            let since = kept.copied().unwrap_or_else(|| granted::revision(object));
+            (subject.clone(), since)
+        };
         let binding = Arc::new(Binding {
+            bound_since: subjects.iter().map(with_revision).collect(),
             name: key.1.clone(),
             namespace: key.0.clone(),
             role_ref,
@@ -156,6 +158,14 @@ impl Policy {
         self.cluster_roles.contains_key(name) && self.bindings.contains_key(&binding)
     }
 
+    fn role(&self, is_cluster_role: bool, namespace: &str, name: &str) -> Option<&Arc<Granted>> {
+        if is_cluster_role {
+            self.cluster_roles.get(name)
+        } else {
+            self.roles.get(&(namespace.to_owned(), name.to_owned()))
+        }
+    }
+
     /// Returns the rules of a Role or ClusterRole.
     pub fn role_rules(
         &self,
@@ -163,18 +173,14 @@ impl Policy {
         namespace: &str,
         name: &str,
     ) -> Result<&[PolicyRule], RoleNotFound> {
-        let found = if is_cluster_role {
-            self.cluster_roles.get(name)
-        } else {
-            self.roles.get(&(namespace.to_owned(), name.to_owned()))
-        };
+        let found = self.role(is_cluster_role, namespace, name);
         let kind = if is_cluster_role {
             "clusterrole"
         } else {
             "role"
         };
         found
-            .map(|rules| rules.as_slice())
+            .map(|role| role.rules.as_slice())
             .ok_or_else(|| RoleNotFound {
                 kind,
                 name: name.into(),
@@ -254,6 +260,33 @@ impl Policy {
         )
     }
 
+    /// Returns a revision since which the bindings have allowed a request, or `None` if they do not.
+    ///
+    /// It is never too early. It is too late if a rule has been edited since, or if the role or the
+    /// binding was changed before this index first saw it.
+    pub fn allowed_since(&self, user: &User, verb: &str, target: Target<'_>) -> Option<Revision> {
+        let namespace = match target {
+            Target::Resource { namespace, .. } => namespace,
+            Target::Path(_) => "",
+        };
+        let is_user = |subject: &Subject| match subject {
+            Subject::User(name) => *name == user.name,
+            Subject::Group(group) => user.in_group(group),
+        };
+        let since = |binding: &Binding| {
+            let (is_cluster_role, name) = &binding.role_ref;
+            let role = self.role(*is_cluster_role, &binding.namespace, name)?;
+            let in_role = role.allowed_since(verb, target)?;
+            let subjects = binding
+                .bound_since
+                .iter()
+                .filter(|(subject, _)| is_user(subject));
+            Some(subjects.map(|(_, since)| *since).min()?.max(in_role))
+        };
+        let bindings = self.bindings_for(user, namespace);
+        bindings.filter_map(|(binding, ..)| since(binding)).min()
+    }
+
     /// Returns all rules that a user has in a namespace, and the errors for roles that could not be
     /// resolved.
     pub fn rules_for(&self, user: &User, namespace: &str) -> (Vec<&PolicyRule>, Vec<String>) {
@@ -266,6 +299,13 @@ impl Policy {
             }
         }
         (all_rules, errors)
+    }
+}
+
+fn update_role<K: Ord>(roles: &mut BTreeMap<K, Arc<Granted>>, key: K, object: Option<&Value>) {
+    let old = roles.remove(&key);
+    if let Some(role) = object {
+        roles.insert(key, Arc::new(Granted::new(role, old.as_deref())));
     }
 }
 

@@ -1,6 +1,7 @@
 //! [`HistoryClient`]: reads the object history through the REST API.
 
 use std::collections::BTreeSet;
+use std::sync::Once;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -95,6 +96,9 @@ pub(super) struct HistoryClient {
     pub(super) now: Timestamp,
     pub(super) complete_since: Timestamp,
     pub(super) routine_since: Timestamp,
+    /// An undo reads the same changes repeatedly, and must print each of these warnings only once.
+    secrets_warning: Once,
+    permission_warning: Once,
 }
 
 /// Returns the HTTP status code of a failed request, if a server responded.
@@ -116,6 +120,8 @@ impl HistoryClient {
             now: page.now.parse()?,
             complete_since: page.complete_since.parse()?,
             routine_since: page.routine_since.parse()?,
+            secrets_warning: Once::new(),
+            permission_warning: Once::new(),
         })
     }
 
@@ -150,6 +156,18 @@ impl HistoryClient {
         let mut next = String::new();
         loop {
             let page = read_page(&self.kube, &page_path(target, range, &next)).await?;
+            let begins: Timestamp = page.complete_since.parse()?;
+            let is_cut_off = begins > self.complete_since
+                && range.after_revision == 0
+                && range.since.is_none_or(|since| since < begins);
+            if is_cut_off {
+                self.permission_warning.call_once(|| {
+                    eprintln!(
+                        "warning: changes up to {begins:.0} are left out: they have expired, or \
+                         are older than your permissions"
+                    );
+                });
+            }
             if !page.items.into_iter().all(&mut visit) {
                 return Ok(());
             }
@@ -195,9 +213,42 @@ impl HistoryClient {
                 visit(change);
                 true
             };
-            self.visit(&collection, range, pass_on).await?;
+            match self.visit(&collection, range, pass_on).await {
+                Err(error) if status_code(&error) == Some(403) && collection.is("", "secrets") => {
+                    let warn = || eprintln!("warning: Secrets are left out: {error}");
+                    self.secrets_warning.call_once(warn);
+                }
+                outcome => outcome?,
+            }
         }
         Ok(())
+    }
+
+    /// Deletes the recorded changes of one object, and returns their number.
+    pub(super) async fn forget(&self, id: &ObjectId) -> Result<u64> {
+        let query = form_urlencoded::Serializer::new(String::new())
+            .append_pair("group", &id.group)
+            .append_pair("resource", &id.resource)
+            .append_pair("namespace", &id.namespace)
+            .append_pair("name", &id.name)
+            .finish();
+        let path = format!("/history?{query}");
+        let mut changes = 0;
+        loop {
+            let result = self.kube.send(Method::DELETE, &path, &Value::Null).await;
+            let result = result.map_err(|error| match status_code(&error) {
+                Some(404 | 405) => {
+                    anyhow!("this server cannot delete a history: upgrade it ({error})")
+                }
+                _ => error,
+            })?;
+            changes += result["changes"]
+                .as_u64()
+                .context("the response has no count")?;
+            if result["complete"] == true {
+                return Ok(changes);
+            }
+        }
     }
 
     /// Passes the changes of all cluster-scoped resources that the user may list to `visit`.

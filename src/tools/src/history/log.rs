@@ -1,9 +1,10 @@
 //! `kontiki history`: lists changes, with their times, users and diffs.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use kontiki_cluster::cli::{OutputArgs, format_table};
 use kontiki_cluster::moment::Moment;
+use serde_json::json;
 
 use super::args::{self, ReadArgs};
 use super::client::{Change, HistoryClient};
@@ -33,6 +34,10 @@ pub struct HistoryArgs {
     #[arg(long)]
     routine: bool,
 
+    /// Delete the recorded changes of this one object for good. The object itself stays
+    #[arg(long, requires = "target", conflicts_with_all = ["since", "last", "routine", "all_namespaces", "show_secrets"])]
+    forget: bool,
+
     #[command(flatten)]
     output: OutputArgs,
 
@@ -50,6 +55,9 @@ pub async fn run(args: &HistoryArgs) -> Result<()> {
         }
         None => ObjectId::new("", "", namespace, ""),
     };
+    if args.forget {
+        return forget(&client, &target, args).await;
+    }
     let range = args::range(&client, args.since, args.routine).await?;
     let mut changes = Vec::new();
     let mut has_more = false;
@@ -90,6 +98,22 @@ pub async fn run(args: &HistoryArgs) -> Result<()> {
             .iter()
             .try_for_each(|change| print_diff(change, args))
     }
+}
+
+async fn forget(client: &HistoryClient, id: &ObjectId, args: &HistoryArgs) -> Result<()> {
+    ensure!(
+        !id.name.is_empty(),
+        "--forget needs one object, as in secret/password"
+    );
+    let changes = client.forget(id).await?;
+    if !args.output.is_json() {
+        println!("changes of {id} deleted from the history: {changes}");
+    }
+    eprintln!(
+        "Existing backups keep its earlier contents, and so do the store's revisions for an hour."
+    );
+    args.output
+        .finish(&json!({"object": id, "changes": changes}))
 }
 
 fn print_json(mut changes: Vec<Change>, show_secrets: bool) -> Result<()> {

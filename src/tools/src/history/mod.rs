@@ -1,4 +1,4 @@
-//! The commands that use the object history. They need no more permissions than kubectl does.
+//! The commands that use the object history.
 //!
 //! - `object`: names of resources and objects, and their URLs.
 //! - `client`: reads the history.
