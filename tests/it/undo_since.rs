@@ -8,7 +8,7 @@ use kontiki_wait::blocking::eventually;
 use serde_json::{Value, json};
 
 use crate::machines::assert_fails_with;
-use crate::undo::{apply, assert_contains, kontiki, kubectl};
+use crate::undo::{CRD, SHOP, apply, assert_contains, kontiki, kubectl};
 
 fn config_map(name: &str, value: &str) -> String {
     format!(
@@ -159,4 +159,97 @@ fn object_whose_dependent_is_a_volume_is_not_deleted() {
     let undo = kontiki(cluster, &format!("undo {since} -n shop --force --yes"));
     assert_fails_with(undo, "would delete persistentvolumeclaims/data");
     kubectl(cluster, "-n shop get cm/parent pvc/data");
+}
+
+#[test]
+fn undo_deletes_no_volume_snapshot_or_key() {
+    let Some((cluster, _)) = &start() else {
+        return;
+    };
+    apply(cluster, "shop", &SHOP.replace("whenDeleted", "whenScaled"));
+    let snapshots = CRD
+        .replace("widgets", "volumesnapshots")
+        .replace("Widget", "VolumeSnapshot")
+        .replace(
+            "example.com}",
+            "example.com, annotations: {api-approved.kubernetes.io: unapproved}}",
+        )
+        .replace("example.com", "snapshot.storage.k8s.io");
+    apply(cluster, "shop", &snapshots);
+    kubectl(
+        cluster,
+        "wait --for=condition=Established crd --all --timeout=120s",
+    );
+    kubectl(
+        cluster,
+        "-n shop create rolebinding backup --clusterrole=edit --serviceaccount=shop:backup",
+    );
+    let backup = "--as=system:serviceaccount:shop:backup -n shop";
+    eventually("the service account may edit", || {
+        let can_create = format!("{backup} auth can-i create secrets");
+        cluster
+            .kubectl(&Vec::from_iter(can_create.split(' ')))
+            .success
+    });
+    let page: Value = serde_json::from_str(&kubectl(cluster, "get --raw /history")).unwrap();
+    let since = page["now"].as_str().unwrap();
+
+    kubectl(cluster, "-n shop scale statefulset/db --replicas=0");
+    kubectl(cluster, "-n shop scale statefulset/db --replicas=1");
+    eventually("the PVC exists", || {
+        cluster
+            .kubectl(&["-n", "shop", "get", "pvc/data-db-0"])
+            .success
+    });
+    let refused = kontiki(cluster, "undo -n shop statefulset/db --force --yes");
+    assert_fails_with(refused, "would delete the PVCs data-db-0");
+    kubectl(
+        cluster,
+        r#"-n shop patch statefulset/db -p {"spec":{"ordinals":{"start":5}}}"#,
+    );
+    eventually("the PVC exists", || {
+        cluster
+            .kubectl(&["-n", "shop", "get", "pvc/data-db-5"])
+            .success
+    });
+    let undo = |flags| {
+        kontiki(
+            cluster,
+            &format!("undo --since {since} -n shop --force --yes{flags}"),
+        )
+    };
+    assert_fails_with(undo(""), "would delete the PVCs data-db-5");
+
+    let snapshot =
+        "{apiVersion: snapshot.storage.k8s.io/v1, kind: VolumeSnapshot, metadata: {name: s}}";
+    apply(cluster, "shop", snapshot);
+    for line in [
+        "create secret generic key --from-literal=k=v",
+        "create configmap state",
+        r#"patch secret/password -p {"data":{"k":"AAAA"}}"#,
+    ] {
+        kubectl(cluster, &format!("{backup} {line}"));
+    }
+    set(cluster, "ann", "a", "new");
+    undo(" --except statefulset/db").expect_ok();
+    kubectl(
+        cluster,
+        "-n shop get volumesnapshot/s secret/key configmap/state",
+    );
+    assert_eq!(
+        kubectl(
+            cluster,
+            "-n shop get secret/password cm/a -o jsonpath={..data.k}"
+        ),
+        "AAAA old"
+    );
+
+    let forgotten = kontiki(cluster, "history -n shop secret/password --forget").expect_ok();
+    assert_contains(&forgotten, &["deleted from the history: 2"]);
+    assert_eq!(
+        kontiki(cluster, "history -n shop secret/password -o json")
+            .expect_ok()
+            .trim(),
+        "[]"
+    );
 }

@@ -50,6 +50,10 @@ impl Change {
         prefixes.iter().any(|prefix| self.user.starts_with(prefix))
     }
 
+    pub(super) fn is_by_service_account(&self) -> bool {
+        self.user.starts_with("system:serviceaccount:")
+    }
+
     pub(super) fn verb(&self) -> &'static str {
         match self.r#type.as_str() {
             "ADDED" => "created",

@@ -82,6 +82,16 @@ impl<'a> ChangeSet<'a> {
                 .parse()
                 .is_ok_and(|time: Timestamp| time <= self.until)
             && !is_terminating(&change.before)
+            && !self.may_replace_key(change)
+    }
+
+    /// Returns whether a change stays because a program may have generated or rotated a key with it.
+    pub(super) fn may_replace_key(&self, change: &Change) -> bool {
+        self.users.is_empty()
+            && change.is_by_service_account()
+            && change.id.is("", "secrets")
+            && change.r#type == "MODIFIED"
+            && change.before["data"] != change.after["data"]
     }
 
     /// Returns the selected changes of an object, newest first.

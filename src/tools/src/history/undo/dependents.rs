@@ -7,7 +7,7 @@ use kontiki_cluster::json::str_at;
 use serde_json::Value;
 
 use super::cascade::{owner_uid, owners};
-use super::steps::holds_other_data;
+use super::data_loss::{holds_other_data, risk_of_deletion};
 use crate::history::client::HistoryClient;
 use crate::history::object::{ObjectId, uid};
 
@@ -15,6 +15,7 @@ struct Dependent {
     id: ObjectId,
     uid: String,
     created: String,
+    risk: Option<&'static str>,
 }
 
 /// These timestamps have one format, so they compare as text.
@@ -34,6 +35,7 @@ async fn by_owner(
                 id: id.clone(),
                 uid: uid(object).into(),
                 created: created(object).into(),
+                risk: risk_of_deletion(id, object),
             };
             index
                 .entry(owner_uid(owner).into())
@@ -70,10 +72,17 @@ pub(super) async fn obstacles(
                 continue;
             } else if holds_other_data(id) {
                 obstacles.push(format!(
-                    "deleting {root} would delete {id} and all that it contains: add --except"
+                    "deleting {root} would delete {id} and all that it contains: if you mean that, \
+                     delete it with kubectl"
+                ));
+            } else if let Some(risk) = dependent.risk.filter(|_| !force) {
+                obstacles.push(format!(
+                    "deleting {root} would delete {id}, and {risk}: add --force to delete it anyway"
                 ));
             } else if *dependent.created < *created(object) && !force {
-                obstacles.push(format!("deleting {root} would delete the older {id}: add --force to delete it anyway, or --except"));
+                obstacles.push(format!(
+                    "deleting {root} would delete the older {id}: add --force to delete it anyway"
+                ));
             }
             pending.extend(index.remove(&dependent.uid).unwrap_or_default());
         }

@@ -11,6 +11,7 @@
 //! - `plan`: compares those objects with the cluster.
 //! - `restore`: carries out the plan.
 //! - `change_set`: the changes that `--since` selects.
+//! - `data_loss`: the deletions and updates that would destroy a volume or a key.
 //! - `dependents`: what deleting the objects that they created would take along.
 //! - `since`: undoes those.
 //! - `steps`: what both forms of the command share.
@@ -18,6 +19,7 @@
 mod args;
 mod cascade;
 mod change_set;
+mod data_loss;
 mod dependents;
 mod outcome;
 mod plan;
@@ -28,14 +30,15 @@ mod since;
 mod steps;
 mod volumes;
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result, bail, ensure};
 pub use args::UndoArgs;
 use kontiki_client::kube::Method;
 use serde_json::{Value, json};
 
-use self::steps::{
-    MAX_UPDATE_ATTEMPTS, check_owners_exist, confirm, holds_other_data, restore_managers,
-};
+use self::data_loss::{holds_other_data, obstacle_to_update};
+use self::steps::{MAX_UPDATE_ATTEMPTS, check_owners_exist, confirm, restore_managers};
 use super::args::with_name;
 use super::client::{Change, HistoryClient, Range, status_code};
 use super::object::{is_terminating, uid};
@@ -166,6 +169,9 @@ async fn undo_update(client: &HistoryClient, change: &Change, args: &UndoArgs) -
             conflicts.join("\n  ")
         );
         check_owners_exist(client, &change.id, &live, &reverted).await?;
+        if let Some(obstacle) = obstacle_to_update(client, &change.id, &live, &reverted).await? {
+            bail!("nothing was changed: {obstacle}");
+        }
         if !args.empty_volumes {
             volumes::check_scale_up(client, change, &live, &reverted).await?;
         }
@@ -212,6 +218,20 @@ async fn undo_creation(
     ensure!(
         args.force || !holds_other_data(id),
         "nothing was changed: this would also delete all that {id} contains; add --force to do so"
+    );
+    let deleted = [(id, &live)];
+    let obstacles = dependents::obstacles(
+        client,
+        &id.namespace,
+        &deleted,
+        &BTreeSet::new(),
+        args.force,
+    )
+    .await?;
+    ensure!(
+        obstacles.is_empty(),
+        "nothing was changed:\n  {}",
+        obstacles.join("\n  ")
     );
     if confirm(args)? {
         let options = json!({

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::args::UndoArgs;
 use super::cascade::{Deleted, Orphan, owner_uid, owners};
+use super::data_loss::obstacle_to_update;
 use super::outcome::{Outcome, Roots, wait_for_outcome};
 use super::recreate;
 use super::volumes::{Volume, goes_to_trash};
@@ -158,6 +159,7 @@ pub(super) async fn for_outcome(
         .try_collect()
         .await?;
     planner.add_steps(wanted, lives);
+    planner.check_replacements().await?;
     planner.link_owners(deletions.orphans).await?;
     planner.check_visibility(namespace).await?;
     let mut plan = planner.plan;
@@ -354,6 +356,20 @@ impl Planner<'_> {
             request,
             later_owners: Vec::new(),
         });
+    }
+
+    /// Overwriting an object that has been created again must not delete its volumes.
+    async fn check_replacements(&mut self) -> Result<()> {
+        let Plan {
+            steps, obstacles, ..
+        } = &mut self.plan;
+        for step in steps.iter().filter(|step| step.action == Action::Replace) {
+            let Deleted { id, object, .. } = &step.deleted;
+            if let Some(live) = self.client.live(id, object).await? {
+                obstacles.extend(obstacle_to_update(self.client, id, &live, &step.request).await?);
+            }
+        }
+        Ok(())
     }
 
     /// Decides what to do about an object that has the name of a deleted one.

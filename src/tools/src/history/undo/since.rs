@@ -16,11 +16,10 @@ use serde_json::Value;
 use super::args::UndoArgs;
 use super::cascade::owners;
 use super::change_set::{ChangeSet, Reverted};
+use super::data_loss::{holds_other_data, obstacle_to_update, risk_of_deletion};
 use super::outcome::{Outcome, Roots, wait_for_outcome};
 use super::plan::{self, Plan, is_excepted};
-use super::steps::{
-    MAX_UPDATE_ATTEMPTS, check_owners_exist, confirm, holds_other_data, restore_managers,
-};
+use super::steps::{MAX_UPDATE_ATTEMPTS, check_owners_exist, confirm, restore_managers};
 use super::{dependents, restore, volumes};
 use crate::history::client::{Change, HistoryClient, Range};
 use crate::history::object::{ObjectId, is_terminating, uid};
@@ -69,7 +68,7 @@ pub(super) async fn run(client: &HistoryClient, args: &UndoArgs) -> Result<()> {
     undo.print(&mut plan, &edits)?;
     ensure!(
         plan.obstacles.is_empty(),
-        "nothing was changed:\n  {}",
+        "nothing was changed (--except leaves an object out):\n  {}",
         plan.obstacles.join("\n  ")
     );
     if plan.is_empty() && edits.is_empty() {
@@ -199,6 +198,15 @@ impl Undo<'_> {
             if restored.contains(id) || self.is_excepted(id) {
                 continue;
             }
+            if self.changes.objects[id]
+                .iter()
+                .any(|change| self.changes.may_replace_key(change))
+            {
+                plan.notes.push(format!(
+                    "Not reverted: what service accounts have written to {id}, because it may be a \
+                     key in use, and --by does not name them."
+                ));
+            }
             match self.decide(id).await? {
                 Decision::Nothing => {}
                 Decision::Edit(edit) => edits.push(*edit),
@@ -272,6 +280,10 @@ impl Undo<'_> {
             return Ok(Decision::Obstacle(conflict));
         }
         check_owners_exist(self.client, id, &live, &reverted.object).await?;
+        if let Some(obstacle) = obstacle_to_update(self.client, id, &live, &reverted.object).await?
+        {
+            return Ok(Decision::Obstacle(obstacle));
+        }
         if !self.args.empty_volumes {
             volumes::check_scale_up(self.client, first, &live, &reverted.object).await?;
         }
@@ -297,6 +309,13 @@ impl Undo<'_> {
             .any(|owner| owner["controller"] == true)
         {
             return keep("its controller manages it");
+        }
+        if let Some(risk) = risk_of_deletion(id, &live) {
+            return keep(risk);
+        }
+        // Such an object is often the record of a backup, or another part of a program's state.
+        if creation.is_by_service_account() && self.args.by.is_empty() {
+            return keep("a service account has created it, and --by does not name that");
         }
         // This read follows that of `live`, so it has every change that the deletion would discard.
         let range = Range {

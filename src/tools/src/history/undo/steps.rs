@@ -7,7 +7,7 @@ use kontiki_client::kube::Method;
 use serde_json::{Value, json};
 
 use super::args::UndoArgs;
-use super::cascade::{self, owner_uid, owners};
+use super::cascade::{owner_uid, owners};
 use super::revert;
 use crate::history::client::{HistoryClient, status_code};
 use crate::history::object::{ObjectId, is_terminating, uid};
@@ -78,10 +78,4 @@ pub(super) async fn check_owners_exist(
         );
     }
     Ok(())
-}
-
-pub(super) fn holds_other_data(id: &ObjectId) -> bool {
-    cascade::is_container(id)
-        || id.is("", "persistentvolumeclaims")
-        || id.is("", "persistentvolumes")
 }

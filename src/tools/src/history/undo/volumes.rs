@@ -8,6 +8,7 @@ use kontiki_cluster::json::{list_at, str_at};
 use serde_json::Value;
 
 use super::cascade::{Deleted, Deletions, RECLAIM_POLICY};
+use super::data_loss::{ordinal_of_pvc, ordinals};
 use crate::history::client::{Change, HistoryClient, Range, status_code};
 use crate::history::object::{ObjectId, is_terminating, uid};
 
@@ -112,25 +113,13 @@ pub(super) async fn check_scale_up(
     live: &Value,
     reverted: &Value,
 ) -> Result<()> {
-    let ordinals = |set: &Value| {
-        let start = set["spec"]["ordinals"]["start"].as_i64().unwrap_or(0);
-        start..start + set["spec"]["replicas"].as_i64().unwrap_or(0)
-    };
     let templates = list_at(reverted, &["spec", "volumeClaimTemplates"]);
     let is_scaled = change.id.is("apps", "statefulsets") && ordinals(live) != ordinals(reverted);
     if !is_scaled || templates.is_empty() {
         return Ok(());
     }
     let is_for_added_replica = |pvc: &str| {
-        let ordinal = templates.iter().find_map(|template| {
-            let prefix = format!(
-                "{}-{}-",
-                str_at(template, &["metadata", "name"]),
-                change.id.name
-            );
-            pvc.strip_prefix(&prefix)?.parse().ok()
-        });
-        ordinal
+        ordinal_of_pvc(reverted, pvc)
             .is_some_and(|n: i64| ordinals(reverted).contains(&n) && !ordinals(live).contains(&n))
     };
     let range = Range {
