@@ -34,7 +34,7 @@ pub(crate) struct Egress {
     /// One permit for each open connection to a node agent.
     agent_permits: Arc<Semaphore>,
     /// Whether the objects describe another cluster, which must not be contacted.
-    pub(super) is_sandbox: bool,
+    pub(crate) is_sandbox: bool,
 }
 
 impl Egress {

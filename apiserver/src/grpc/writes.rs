@@ -294,13 +294,13 @@ impl GrpcApi {
             });
         }
         // The namespace controller finalizes over gRPC, and only this path deletes the namespace's
-        // remaining custom resources. A user who finalizes manually over REST wants the namespace
+        // remaining objects. A user who finalizes manually over REST wants the namespace
         // removed regardless of its contents. The deletions run as the server's own user, so
         // permission to finalize is not sufficient for them.
         let is_finalize = subresource_name(request.r#ref.as_ref()) == "finalize";
         if is_finalize && !options.dry_run && user.in_group("system:masters") {
             self.subresources
-                .delete_custom_resources_in_namespace(
+                .delete_extension_objects_in_namespace(
                     &update.target,
                     &options.without_idempotency(),
                 )

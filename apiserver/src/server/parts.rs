@@ -220,6 +220,7 @@ impl Parts {
             issuer: self.issuer.clone(),
             authorizer: self.authorizer.clone(),
             admission: self.verbs.admission.clone(),
+            aggregator: self.aggregator.clone(),
             verbs: self.verbs.clone(),
         });
         let rest = Arc::new(RestRouter {

@@ -45,10 +45,10 @@ pub(crate) fn finalize_update<'a>(
 }
 
 impl Subresources {
-    /// Deletes the custom resources in a terminating namespace, and fails with a conflict while any
-    /// remain. The namespace controller has already deleted the namespace's contents. This catches
-    /// objects that were created after it listed them.
-    pub(crate) async fn delete_custom_resources_in_namespace(
+    /// Deletes what the namespace controller may have left in a terminating namespace, and fails while
+    /// any of it remains: custom resources that were created after it listed them, and the objects
+    /// of aggregated APIs.
+    pub(crate) async fn delete_extension_objects_in_namespace(
         &self,
         namespace: &Target,
         options: &WriteOptions,
@@ -86,6 +86,18 @@ impl Subresources {
                 return Err(Status::new(Code::Conflict, message));
             }
         }
-        Ok(())
+        let api_services = self
+            .storage
+            .builtin_type("apiregistration.k8s.io", "v1", "apiservices");
+        let api_services = self
+            .verbs
+            .list(&list_all_request(&api_services, ""))
+            .await?;
+        let api_services = Vec::from_iter(api_services.items.iter().map(|object| object.value()));
+        Box::pin(
+            self.aggregator
+                .empty_namespace(&api_services, &namespace.name),
+        )
+        .await
     }
 }

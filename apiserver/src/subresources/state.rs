@@ -7,6 +7,7 @@ use kontiki_base::env::Env;
 use crate::admission::AdmissionChain;
 use crate::authn::{Authenticator, TokenIssuer};
 use crate::authz::Authorizer;
+use crate::extensions::Aggregator;
 use crate::storage::Storage;
 use crate::verbs::Verbs;
 
@@ -18,5 +19,6 @@ pub(crate) struct Subresources {
     pub(crate) issuer: Arc<TokenIssuer>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) admission: Arc<AdmissionChain>,
+    pub(crate) aggregator: Arc<Aggregator>,
     pub(crate) verbs: Arc<Verbs>,
 }

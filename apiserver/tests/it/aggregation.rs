@@ -8,11 +8,15 @@ use http::{Method, Request, Response};
 use kontiki_apiserver::ClientIdentity;
 use kontiki_base::kv::PutReq;
 use kontiki_mvcc::{Command, LocalKv};
+use kontiki_proto::api;
+use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::common::{self, ADMIN_TOKEN, BOB_TOKEN, Pki, Server};
+use crate::helpers::core_resource;
 use crate::mock_server::{MockServer, json_response};
 use crate::watch_resume::PartitionableKv;
 
@@ -352,4 +356,89 @@ async fn api_behind_an_external_name_is_reached() {
     server.must_create(API_SERVICES, api).await;
     server.wait_for_api_service_reason("Passed").await;
     assert_eq!(server.get(PODS).await.0, 200);
+}
+
+/// Serves `things`, which are deleted as a collection, and `parts`, which are deleted one by one.
+fn serve_objects(objects: &Mutex<Vec<String>>, request: &Request<Bytes>) -> Response<Bytes> {
+    let path = request.uri().path();
+    let Some(selected) = path.strip_prefix("/apis/metrics.test.io/v1beta1/namespaces/") else {
+        let resource = |name, verbs: &[&str]| json!({"name": name, "namespaced": true, "kind": name, "verbs": verbs});
+        return json_response(&json!({"resources": [
+            resource("things", &["list", "delete", "deletecollection"]),
+            resource("parts", &["list", "delete"]),
+        ]}));
+    };
+    let mut objects = objects.lock();
+    if request.method() == Method::DELETE {
+        objects.retain(|object| !object.starts_with(selected) || object.ends_with("stuck"));
+    }
+    let names = objects
+        .iter()
+        .filter_map(|object| object.strip_prefix(selected)?.strip_prefix('/'));
+    json_response(
+        &json!({"items": Vec::from_iter(names.map(|name| json!({"metadata": {"name": name}})))}),
+    )
+}
+
+#[tokio::test]
+async fn namespace_is_finalized_only_after_its_aggregated_objects_are_deleted() {
+    let server = Server::start().await;
+    let names = [
+        "shop/things/a",
+        "shop/parts/b",
+        "shop/parts/stuck",
+        "other/things/c",
+    ];
+    let objects = Arc::new(Mutex::new(Vec::from(names.map(String::from))));
+    let served = objects.clone();
+    let backend = MockServer::start(
+        move |request| serve_objects(&served, request),
+        Duration::ZERO,
+    )
+    .await;
+    server
+        .must_create(API_SERVICES, api_service(&backend, "outside"))
+        .await;
+    server.wait_for_api_service_reason("ServiceNotFound").await;
+    let shop = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}});
+    server.must_create("/api/v1/namespaces", shop.clone()).await;
+    server.delete("/api/v1/namespaces/shop", &Value::Null).await;
+    let client = ResourcesClient::new(server.grpc_channel(server.admin_identity()).await);
+    let finalize = async || {
+        let request = api::UpdateRequest {
+            r#ref: Some(api::ObjectRef {
+                resource: core_resource("namespaces"),
+                name: "shop".into(),
+                subresource: "finalize".into(),
+                ..api::ObjectRef::default()
+            }),
+            object: Some(api::Object {
+                raw: shop.to_string().into(),
+                ..api::Object::default()
+            }),
+            options: None,
+        };
+        client.clone().update(request).await
+    };
+    assert!(
+        finalize()
+            .await
+            .unwrap_err()
+            .message()
+            .contains("is unavailable")
+    );
+
+    backend.expose_as_service(&server).await;
+    server.wait_for_api_service_reason("Passed").await;
+    assert!(
+        finalize()
+            .await
+            .unwrap_err()
+            .message()
+            .contains("parts/stuck")
+    );
+    assert_eq!(*objects.lock(), names[2..]);
+    objects.lock().remove(0);
+    finalize().await.unwrap();
+    assert_eq!(server.get("/api/v1/namespaces/shop").await.0, 404);
 }

@@ -10,10 +10,10 @@ use serde_json::json;
 
 use crate::cluster_state::{ClusterState, Delta, GraphEntry, OwnerGraph};
 use crate::controllers::controller::{Controller, Enqueue};
-use crate::controllers::input::Input;
+use crate::controllers::input::{Input, PlanFailure};
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, Plan, Propagation};
+use crate::plan::{Action, Plan, Propagation, Verb};
 
 /// The entry in `spec.finalizers` that keeps a namespace until it is empty.
 const FINALIZER: &str = "kubernetes";
@@ -214,7 +214,9 @@ fn update_status(
         ("", "ParsedGroupVersions"),
         "All legacy kube types successfully parsed".into(),
     );
-    let failure = input.failure.filter(|_| !content.is_empty());
+    // The API server refuses to finalize while an aggregated API may still have objects.
+    let is_current = |failure: &&PlanFailure| !content.is_empty() || failure.verb == Verb::Update;
+    let failure = input.failure.filter(is_current);
     let message = failure.map_or_else(
         || "All content successfully deleted, may be waiting on finalization".into(),
         |failure| format!("Failed to delete all resource types: {}", failure.message),
