@@ -150,6 +150,21 @@ fn gc_identifies_owners_by_uid() {
 
 /// Three pods own each other in a cycle, so foreground deletion would make each wait for another.
 #[test]
+fn lowered_and_raised_capacity_of_an_extended_resource_becomes_allocatable() {
+    let mut c = Cluster::new(1);
+    let mut node = json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "n" } });
+    c.apply(node.clone());
+    node["status"] = json!({ "allocatable": { "cpu": "1" } });
+    for amount in ["4", "1", "3"] {
+        node["status"]["capacity"] = json!({ "example.com/dongle": amount });
+        c.set_status(Kind::Node, node);
+        while c.step() {}
+        node = c.get(Kind::Node, "n").unwrap().clone();
+        assert_eq!(node["status"]["allocatable"]["example.com/dongle"], amount);
+    }
+}
+
+#[test]
 fn gc_resolves_ownership_cycles() {
     for seed in 0..20 {
         let mut c = Cluster::new(seed);

@@ -183,7 +183,7 @@ impl Cluster {
                 let finalizers = object["metadata"]["finalizers"].take();
                 object = old.clone();
                 object["status"] = status;
-                if kind == Kind::Deployment {
+                if matches!(kind, Kind::Deployment | Kind::Node) {
                     object["metadata"]["annotations"] = annotations;
                 } else if kind == Kind::ResourceClaim {
                     object["metadata"]["finalizers"] = finalizers;

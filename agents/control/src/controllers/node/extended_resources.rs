@@ -5,12 +5,14 @@
 //! status update. Kontiki's node agents send no periodic status, so this controller does it
 //! instead.
 //!
-//! An existing allocatable amount is never changed: it may come from a device plugin that has
-//! unhealthy devices.
+//! A device plugin's resource has less allocatable than capacity while devices are unhealthy. So only
+//! an amount that this controller has set is raised, and [`COPIED_ANNOTATION`] records those.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use kontiki_machinery::quantity::Quantity;
 use serde_json::{Map, Value, json};
 
 use crate::cluster_state::{ClusterState, Delta, OldNew};
@@ -19,6 +21,9 @@ use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, PatchType, Plan};
+
+/// The allocatable amounts that this controller has set, as `NAME=AMOUNT` separated by commas.
+const COPIED_ANNOTATION: &str = "kontiki.dev/extended-resources";
 
 pub const CONTROLLER: Controller = Controller {
     name: "extended-resource-controller",
@@ -32,7 +37,7 @@ fn on_change(_: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     if let Delta::Node(OldNew {
         new: Some(node), ..
     }) = delta
-        && !allocatable_patch(node).is_empty()
+        && status_patch(node).is_some()
     {
         enqueue.object(&node.metadata);
     }
@@ -42,30 +47,47 @@ fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
     state
         .nodes
         .all()
-        .filter(|node| !allocatable_patch(node).is_empty())
+        .filter(|node| status_patch(node).is_some())
         .for_each(|node| enqueue.object(&node.metadata));
 }
 
-/// Returns a merge patch for `status.allocatable` that adds the extended resources that are only in
-/// the capacity, and removes those that are not in it.
-fn allocatable_patch(node: &Node) -> Map<String, Value> {
-    let Some((capacity, allocatable)) = node
-        .status
-        .as_ref()
-        .and_then(|s| s.capacity.as_ref().zip(s.allocatable.as_ref()))
-    else {
-        return Map::new();
-    };
+/// Returns the merge patch that makes the allocatable extended resources follow the capacity, if they
+/// do not.
+fn status_patch(node: &Node) -> Option<Value> {
+    let status = node.status.as_ref()?;
+    let capacity = status.capacity.as_ref()?;
+    let allocatable = status.allocatable.as_ref()?;
+    let annotations = node.metadata.annotations.as_ref();
+    let recorded = annotations.and_then(|all| all.get(COPIED_ANNOTATION));
+    let recorded = recorded.map_or("", String::as_str);
     let is_extended = |name: &&String| name.contains('/') && !name.contains("kubernetes.io/");
     let names = capacity
         .keys()
         .chain(allocatable.keys())
         .filter(is_extended);
-    let in_one_only =
-        names.filter(|name| capacity.contains_key(*name) != allocatable.contains_key(*name));
-    in_one_only
-        .map(|name| (name.clone(), json!(capacity.get(name))))
-        .collect()
+    let mut changes = Map::new();
+    let mut copied = Vec::new();
+    for name in BTreeSet::from_iter(names) {
+        let [total, usable] =
+            [capacity, allocatable].map(|all| all.get(name).map(|q| q.0.as_str()));
+        let entry = |amount: &str| format!("{name}={amount}");
+        let follows = total.zip(usable).is_none_or(|(total, usable)| {
+            let amount = |text: &str| Quantity::parse(text).ok();
+            recorded.split(',').any(|known| known == entry(usable))
+                || amount(usable) > amount(total)
+        });
+        if follows {
+            copied.extend(total.map(entry));
+            changes.extend((total != usable).then(|| (name.clone(), json!(total))));
+        }
+    }
+    let copied = copied.join(",");
+    (!changes.is_empty() || copied != recorded).then(|| {
+        let mut metadata = meta::optimistic_lock(&node.metadata);
+        let copied = Some(copied).filter(|copied| !copied.is_empty());
+        metadata["annotations"] = json!({ COPIED_ANNOTATION: copied });
+        json!({"metadata": metadata, "status": {"allocatable": changes}})
+    })
 }
 
 fn reconcile(input: &Input<'_>) -> Plan {
@@ -73,12 +95,7 @@ fn reconcile(input: &Input<'_>) -> Plan {
     let Some(node) = input.state.nodes.get(input.key) else {
         return plan;
     };
-    let allocatable = allocatable_patch(node);
-    if !allocatable.is_empty() {
-        let patch = json!({
-            "metadata": meta::optimistic_lock(&node.metadata),
-            "status": { "allocatable": allocatable },
-        });
+    if let Some(patch) = status_patch(node) {
         let key = input.key.clone();
         plan.push(Action::Patch {
             kind: Kind::Node,
@@ -144,6 +161,37 @@ mod tests {
         assert_eq!(
             patch["status"],
             json!({ "allocatable": { "example.com/new": "10", "example.com/withdrawn": null } })
+        );
+    }
+
+    #[test]
+    fn amount_follows_the_capacity_unless_a_device_plugin_has_lowered_it() {
+        let allocatable_after = |capacity: &str, allocatable: &str, recorded: &str| {
+            let node = json!({
+                "metadata": {"annotations": {"kontiki.dev/extended-resources": recorded}},
+                "status": {"capacity": {"a.io/b": capacity}, "allocatable": {"a.io/b": allocatable}},
+            });
+            let patch = status_patch(&serde_json::from_value(node).unwrap())?;
+            let recorded = &patch["metadata"]["annotations"][COPIED_ANNOTATION];
+            Some(json!([patch["status"]["allocatable"]["a.io/b"], recorded]))
+        };
+        assert_eq!(
+            allocatable_after("1", "4", ""),
+            Some(json!(["1", "a.io/b=1"]))
+        );
+        assert_eq!(
+            allocatable_after("999", "1k", ""),
+            Some(json!(["999", "a.io/b=999"]))
+        );
+        assert_eq!(
+            allocatable_after("4", "1", "a.io/b=1"),
+            Some(json!(["4", "a.io/b=4"]))
+        );
+        assert_eq!(allocatable_after("4", "4", "a.io/b=4"), None);
+        assert_eq!(allocatable_after("4", "3", ""), None);
+        assert_eq!(
+            allocatable_after("4", "3", "a.io/b=4"),
+            Some(json!([null, null]))
         );
     }
 }
