@@ -257,10 +257,13 @@ impl Kind {
         builtin.or_else(|| lookup(&lock_registry().by_kind, group, kind_name))
     }
 
-    /// Like [`Self::from_gvk`], but also accepts a kind name in lowercase, as Kubernetes does in the
-    /// object references of an autoscaler.
-    pub fn from_target_ref(api_version: &str, kind_name: &str) -> Option<Kind> {
+    /// Like [`Self::from_gvk`], but also accepts a kind name in lowercase, as Kubernetes'
+    /// garbage collector and autoscalers do.
+    pub fn from_reference(api_version: &str, kind_name: &str) -> Option<Kind> {
         Self::from_gvk(api_version, kind_name).or_else(|| {
+            if kind_name.contains(|c: char| c.is_ascii_uppercase()) {
+                return None;
+            }
             let custom: Vec<&str> = lock_registry().by_kind.keys().map(|key| key.1).collect();
             let names = Kind::ALL.iter().map(|kind| kind.name()).chain(custom);
             names

@@ -35,7 +35,7 @@ pub(super) enum TargetError {
 /// Returns the kind that an object reference names.
 pub(super) fn resolve_kind(reference: &CrossVersionObjectReference) -> Result<Kind, TargetError> {
     let version = reference.api_version.as_deref().unwrap_or("v1");
-    Kind::from_target_ref(version, &reference.kind).ok_or_else(|| TargetError::UnknownKind {
+    Kind::from_reference(version, &reference.kind).ok_or_else(|| TargetError::UnknownKind {
         kind: reference.kind.clone(),
         api_version: version.to_owned(),
     })

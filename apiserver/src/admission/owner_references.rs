@@ -76,7 +76,8 @@ impl AdmissionChain {
                 ["apiVersion", "kind", "name"].map(|field| str_at(owner, &[field]));
             let owner_type = registry
                 .resource_types()
-                .find(|served| served.kind == kind && served.api_version() == api_version);
+                .filter(|served| served.kind == kind || served.kind.to_ascii_lowercase() == kind)
+                .find(|served| served.api_version() == api_version);
             let Some(owner_type) = owner_type else {
                 return forbidden(&format!(
                     "cannot set blockOwnerDeletion, because {api_version} has no kind {kind}"

@@ -150,6 +150,21 @@ fn gc_identifies_owners_by_uid() {
 
 /// Three pods own each other in a cycle, so foreground deletion would make each wait for another.
 #[test]
+fn gc_accepts_an_owner_kind_in_lowercase() {
+    let mut c = Cluster::new(4);
+    c.apply(json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "o" } }));
+    let uid = c.get(Kind::ConfigMap, "o").unwrap()["metadata"]["uid"].clone();
+    let owners = json!([{ "apiVersion": "v1", "kind": "configmap", "name": "o", "uid": uid }]);
+    let metadata = json!({ "name": "s", "ownerReferences": owners });
+    c.apply(json!({ "apiVersion": "v1", "kind": "Secret", "metadata": metadata }));
+    while c.step() {}
+    assert!(c.get(Kind::Secret, "s").is_some());
+    c.delete(Kind::ConfigMap, &key("o"), None, None);
+    while c.step() {}
+    assert!(c.get(Kind::Secret, "s").is_none());
+}
+
+#[test]
 fn lowered_and_raised_capacity_of_an_extended_resource_becomes_allocatable() {
     let mut c = Cluster::new(1);
     let mut node = json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "n" } });

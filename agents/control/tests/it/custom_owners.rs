@@ -116,7 +116,7 @@ fn pdb_polls_the_scale_of_an_aggregated_owner() {
 #[test]
 fn autoscaler_target_can_spell_its_kind_in_lowercase() {
     for kind in [Kind::StatefulSet, register("case.test", "pools", true)] {
-        let find = |name: &str| Kind::from_target_ref(&kind.api_version(), name);
+        let find = |name: &str| Kind::from_reference(&kind.api_version(), name);
         assert_eq!(find(kind.name()), Some(kind));
         assert_eq!(find(&kind.name().to_lowercase()), Some(kind));
         assert_eq!(find(&kind.name().to_uppercase()), None);

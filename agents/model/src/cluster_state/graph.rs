@@ -187,7 +187,7 @@ impl OwnerGraph {
             key: ObjectKey::new(if kind.namespaced() { namespace } else { "" }, &owner.name),
         };
         let exists = |id: &ObjectId| self.get(id).is_some_and(|entry| entry.uid.0 == owner.uid);
-        let kind = Kind::from_gvk(&owner.api_version, &owner.kind)?;
+        let kind = Kind::from_reference(&owner.api_version, &owner.kind)?;
         let existing = kind.namesakes().into_iter().map(id).find(exists);
         Some(existing.unwrap_or_else(|| id(kind)))
     }

@@ -295,7 +295,8 @@ impl HistoryClient {
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
         let found = self.types.iter().find_map(|served| {
             let id = served.resource.as_ref()?;
-            (owner["kind"] == served.kind && id.group == group).then_some((served.namespaced, id))
+            let is_kind = served.kind.eq_ignore_ascii_case(str_at(owner, &["kind"]));
+            (is_kind && id.group == group).then_some((served.namespaced, id))
         });
         let Some((is_namespaced, resource)) = found else {
             return Ok(None);

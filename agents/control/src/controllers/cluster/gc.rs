@@ -149,7 +149,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         }
         return plan;
     }
-    let has_unknown_kind = |o: &OwnerReference| Kind::from_gvk(&o.api_version, &o.kind).is_none();
+    let has_unknown_kind =
+        |o: &OwnerReference| Kind::from_reference(&o.api_version, &o.kind).is_none();
     if entry.owners.iter().any(has_unknown_kind) {
         plan.requeue_after(UNKNOWN_KIND_RETRY_DELAY);
     }
@@ -338,7 +339,7 @@ fn is_cross_namespace(
         OwnerState::InvalidScope => true,
         OwnerState::Dangling(_) => {
             let Some(kind) =
-                Kind::from_gvk(&owner.api_version, &owner.kind).filter(|k| k.namespaced())
+                Kind::from_reference(&owner.api_version, &owner.kind).filter(|k| k.namespaced())
             else {
                 return false;
             };
