@@ -114,15 +114,23 @@ func (a API[T]) Create(ctx context.Context, object any) (*T, error) {
 	})
 }
 
-// Update replaces an object, so the fields that its type lacks are erased. It fails with the reason
-// "Conflict" if the object has changed since its resourceVersion, and refuses a masked object.
+// Update replaces an object. It fails with the reason "Conflict" if the object has changed since its
+// resourceVersion, and refuses a masked object.
+//
+// The fields that a struct lacks keep their values. For that, Update reads the object first.
 func (a API[T]) Update(ctx context.Context, object any) (*T, error) {
 	if err := a.checkIsComplete(object); err != nil {
 		return nil, err
 	}
 	return a.writeObject(object, func(key Key, encoded *apiv1.Object) (*T, error) {
-		update := &apiv1.UpdateRequest{Ref: a.Ref(key), Object: encoded, Options: a.options}
-		return a.write(ctx, "Update", update, &apiv1.Write{Write: &apiv1.Write_Update{Update: update}})
+		send := func(raw []byte) (*T, error) {
+			update := &apiv1.UpdateRequest{Ref: a.Ref(key), Object: &apiv1.Object{Raw: raw}, Options: a.options}
+			return a.write(ctx, "Update", update, &apiv1.Write{Write: &apiv1.Write_Update{Update: update}})
+		}
+		if holdsAnyField(object) {
+			return send(encoded.Raw)
+		}
+		return a.updateKnownFields(ctx, key, object, send)
 	})
 }
 

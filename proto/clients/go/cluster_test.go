@@ -62,6 +62,22 @@ func TestMaskedObjectCannotBeWrittenBack(t *testing.T) {
 	wantEqual(t, must(structs.Update(ctx, must(maps.Get(ctx, created.Metadata)))), created)
 }
 
+func TestUpdateKeepsTheFieldsThatAStructLacks(t *testing.T) {
+	type partial struct {
+		Metadata Key               `json:"metadata"`
+		Data     map[string]string `json:"data"`
+	}
+	ctx := testContext(t)
+	client := connect(t, "kontiki")
+	structs := NewAPI[partial](client, "v1", "configmaps")
+	created := must(structs.Create(ctx, "{metadata: {name: partial, labels: {partial: a}}, data: {a: a}, binaryData: {c: Yw==}}"))
+	created.Data = map[string]string{"b": "b"}
+	must(structs.Update(ctx, created))
+	stored := *must(configMaps(client).Get(ctx, created.Metadata))
+	wantEqual(t, []any{stored["data"], stored["binaryData"], stored["metadata"].(object)["labels"]},
+		[]any{object{"b": "b"}, object{"c": "Yw=="}, object{"partial": "a"}})
+}
+
 func TestWriteWhoseResponseIsLostIsNotRepeated(t *testing.T) {
 	api := configMaps(connect(t, "lossy"))
 	for i := 0; i < 2; i++ {

@@ -24,6 +24,7 @@ fn rust_client_works_against_a_cluster() {
         plugin_supplies_a_client_certificate(&fixture).await;
         deadline_names_the_connection_error(&fixture).await;
         masked_object_cannot_be_written_back(&fixture).await;
+        update_keeps_the_fields_that_a_struct_lacks(&fixture).await;
         Box::pin(super::rust_election::check(
             &connect(&fixture, "kontiki").await,
         ))
@@ -145,6 +146,24 @@ async fn masked_object_cannot_be_written_back(fixture: &Fixture) {
 
     let complete = values.get(&Key::new("default", "masked")).await.unwrap();
     assert_eq!(structs.update(&complete).await.unwrap(), created);
+}
+
+async fn update_keeps_the_fields_that_a_struct_lacks(fixture: &Fixture) {
+    #[derive(Serialize, Deserialize)]
+    struct Partial {
+        metadata: Key,
+        data: Value,
+    }
+    let client = connect(fixture, "kontiki").await;
+    let structs = client.api::<Partial>("v1", "configmaps");
+    let manifest = "metadata: {name: partial, labels: {partial: a}}\ndata: {a: a}";
+    let mut created = structs.create(&manifest).await.unwrap();
+    created.data = json!({"b": "b"});
+    structs.update(&created).await.unwrap();
+    let values = client.api::<Value>("v1", "configmaps");
+    let stored = values.get(&created.metadata).await.unwrap();
+    assert_eq!(stored["data"], created.data);
+    assert_eq!(stored["metadata"]["labels"], json!({"partial": "a"}));
 }
 
 async fn write_whose_response_is_lost_is_not_repeated(fixture: &Fixture) {

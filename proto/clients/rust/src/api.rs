@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Response};
 
@@ -13,7 +14,11 @@ use crate::fence;
 use crate::object::{self, Key, Selection};
 use crate::proto::{self, write::Write};
 use crate::session::{self, Session};
+use crate::unknown_fields::{Shape, resource_version};
 use crate::watch::Watch;
+
+/// How often an update without a `resourceVersion` reads the object again.
+const MAX_UPDATE_ATTEMPTS: usize = 20;
 
 /// All matching objects at one revision.
 #[derive(Clone, Debug)]
@@ -86,8 +91,12 @@ impl<T: DeserializeOwned> Api<T> {
     }
 
     pub async fn get(&self, key: &Key) -> Result<T> {
+        object::decode(&self.get_encoded(self.reference(key)).await?)
+    }
+
+    async fn get_encoded(&self, reference: proto::ObjectRef) -> Result<proto::Object> {
         let request = proto::GetRequest {
-            r#ref: Some(self.reference(key)),
+            r#ref: Some(reference),
             revision: 0,
         };
         let call = self.session.call(
@@ -95,7 +104,7 @@ impl<T: DeserializeOwned> Api<T> {
             MetadataMap::new(),
             |mut stub, request| async move { stub.get(request).await },
         );
-        object::decode(&call.await?)
+        call.await
     }
 
     pub async fn list(&self, selection: &Selection) -> Result<ObjectList<T>> {
@@ -170,24 +179,81 @@ impl<T: DeserializeOwned> Api<T> {
         self.write(object::to_json(object)?, send).await
     }
 
-    /// Replaces an object, so the fields that its type lacks are erased. Fails with
-    /// [`Code::Aborted`] if it has changed since its `resourceVersion`, and refuses a masked object.
+    /// Replaces an object. Fails with [`Code::Aborted`] if it has changed since its
+    /// `resourceVersion`, and refuses a masked object.
+    ///
+    /// The fields that a `T` lacks keep their values. For that, this reads the object first. Another
+    /// struct is refused if it would erase a field.
     pub async fn update(&self, object: &impl Serialize) -> Result<T> {
         self.session
             .masked_types
             .check_is_complete(&self.resource, object)?;
-        let send = |key: Key, object| {
-            let request = proto::UpdateRequest {
-                r#ref: Some(self.reference(&key)),
-                object,
-                options: self.options.clone(),
-            };
-            self.session
-                .write_object(request, Write::Update, |mut stub, request| async move {
-                    stub.update(request).await
-                })
+        let shape = Shape::of::<T, _>(object);
+        let send = |key: Key, object: Option<proto::Object>| async move {
+            let object = object.unwrap_or_default();
+            match shape {
+                Shape::Untyped => self.replace(&key, object).await,
+                _ => Box::pin(self.replace_known_fields(&key, object, shape)).await,
+            }
         };
         self.write(object::to_json(object)?, send).await
+    }
+
+    async fn replace(&self, key: &Key, object: proto::Object) -> Result<proto::Object> {
+        let request = proto::UpdateRequest {
+            r#ref: Some(self.reference(key)),
+            object: Some(object),
+            options: self.options.clone(),
+        };
+        self.session
+            .write_object(request, Write::Update, |mut stub, request| async move {
+                stub.update(request).await
+            })
+            .await
+    }
+
+    async fn replace_known_fields(
+        &self,
+        key: &Key,
+        object: proto::Object,
+        shape: Shape,
+    ) -> Result<proto::Object> {
+        let mut reference = self.reference(key);
+        // The other subresources take the whole object, and few roles allow reading them.
+        if reference.subresource != "scale" {
+            reference.subresource.clear();
+        }
+        let wanted: Value = object::decode(&object)?;
+        let version = resource_version(&wanted);
+        let mut attempts = 0;
+        loop {
+            let stored: Value = match self.get_encoded(reference.clone()).await {
+                Err(error) if error.http_status() == Some(404) => break,
+                stored => object::decode(&stored?)?,
+            };
+            if version.is_some_and(|version| Some(version) != resource_version(&stored)) {
+                break;
+            }
+            let complete = shape
+                .complete::<T>(&stored, wanted.clone())
+                .map_err(|cause| {
+                    let message =
+                        format!("cannot update {} {key}: {cause}", self.resource.resource);
+                    Error::local(Code::InvalidArgument, message)
+                })?;
+            let complete = proto::Object {
+                raw: object::to_json(&complete)?.into(),
+                ..Default::default()
+            };
+            attempts += 1;
+            let result = self.replace(key, complete).await;
+            let is_conflict = result.as_ref().is_err_and(|e| e.http_status() == Some(409));
+            if !is_conflict || version.is_some() || attempts == MAX_UPDATE_ATTEMPTS {
+                return result;
+            }
+        }
+        // The server reports that the object is missing, or has changed.
+        self.replace(key, object).await
     }
 
     /// Performs a server-side apply. With `force`, it takes over the fields of other managers.

@@ -32,6 +32,7 @@ mod mask;
 mod object;
 mod pool;
 mod session;
+mod unknown_fields;
 mod watch;
 mod work_queue;
 

@@ -56,14 +56,18 @@ impl MaskedTypes {
 }
 
 /// References, and the `Arc` of an informer, serialize like the object itself.
-fn masked_type<T>(resource: &proto::Resource) -> MaskedType {
+pub(crate) fn plain_type_name<T>() -> &'static str {
     let name = type_name::<T>()
         .trim_start_matches('&')
         .trim_start_matches("mut ");
     let shared = name.strip_prefix(type_name::<Arc<()>>().trim_end_matches("()>"));
-    let name = shared
+    shared
         .and_then(|inner| inner.strip_suffix('>'))
-        .unwrap_or(name);
+        .unwrap_or(name)
+}
+
+fn masked_type<T>(resource: &proto::Resource) -> MaskedType {
+    let name = plain_type_name::<T>();
     (resource.group.clone(), resource.resource.clone(), name)
 }
 
