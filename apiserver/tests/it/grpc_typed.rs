@@ -422,3 +422,72 @@ async fn compressed_request_gets_a_compressed_response_and_cannot_expand_past_th
         assert_eq!(send(frame).await.1["grpc-status"], "3");
     }
 }
+
+/// Returns fractions with all 17 digits, one in ten of which a fast parser gets wrong.
+fn fractions() -> Vec<f64> {
+    let next = |n: &u64| Some(n.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+    let random = std::iter::successors(Some(1), next).skip(1).take(200);
+    let fractions = random.map(|n| (n >> 11) as f64 / (1_u64 << 53) as f64);
+    fractions
+        .chain([0.945_270_695_553_922_3, 5e-324, 1.797_693_134_862_315_7e308])
+        .collect()
+}
+
+#[tokio::test]
+async fn fractions_are_stored_and_returned_exactly() {
+    let server = Server::start().await;
+    let fractions = fractions();
+    // Rust's own parser and printer are exact, so the test does not depend on those of the server.
+    let literals = Vec::from_iter(fractions.iter().map(|n| format!("{n:e}"))).join(",");
+    let assert_exact = |text: &str, step: &str| {
+        let list = text.rsplit_once("\"weights\":[").expect(text).1;
+        let numbers = list[..list.find(']').unwrap()].split(',');
+        let numbers = Vec::from_iter(numbers.map(|n| n.parse::<f64>().unwrap()));
+        assert!(numbers == fractions, "{step}: {list}");
+    };
+    let mut crd = widget_crd();
+    crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"] = json!({
+        "type": "object",
+        "properties": {"weights": {"type": "array", "items": {"type": "number"}}},
+        "x-kubernetes-validations": [{"rule": format!("self.weights == [{literals}]")}],
+    });
+    server.must_create(CRDS, crd).await;
+    let widgets = "/apis/my-shop.example/v1/namespaces/default/widgets";
+    eventually("widgets are served", async || {
+        server.get(widgets).await.0 == 200
+    })
+    .await;
+    let path = format!("{widgets}/w?fieldManager=test");
+    let object = format!(
+        r#"{{"apiVersion":"my-shop.example/v1","kind":"Widget","metadata":{{"name":"w"}},"spec":{{"weights":[{literals}]}}}}"#
+    );
+    let yaml = format!("---\n{object}");
+    for (method, path, content_type, body) in [
+        (http::Method::POST, widgets, "application/json", &*object),
+        (
+            http::Method::PATCH,
+            &path,
+            "application/merge-patch+json",
+            &object,
+        ),
+        (
+            http::Method::PATCH,
+            &path,
+            "application/apply-patch+yaml",
+            &yaml,
+        ),
+        (http::Method::GET, widgets, "", ""),
+    ] {
+        let headers = [("content-type", content_type)];
+        let (_, _, body) = server.send(method, path, &headers, body.to_owned()).await;
+        assert_exact(&String::from_utf8_lossy(&body), content_type);
+    }
+    let client = TypedClient::admin(&server).await;
+    let identity = json!({"name": "typed", "namespace": "default"});
+    let request = json!({"object": {"metadata": identity, "spec": {"weights": fractions}}});
+    let created = client
+        .call("my_shop.example.v1.Widgets/Create", request)
+        .await
+        .unwrap();
+    assert_exact(&created.to_string(), "typed gRPC");
+}
