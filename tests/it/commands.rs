@@ -410,6 +410,36 @@ fn snapshot_commands_save_inspect_and_restore() {
     );
 }
 
+#[test]
+fn two_restores_of_one_snapshot_share_no_revision() {
+    let stores = StoreCluster::start(StoreKind::Kontiki, 1);
+    let file = stores.dir().join("backup.db").display().to_string();
+    let endpoint = format!("http://{}", stores.endpoint(0));
+    kontiki(&["snapshot", "save", &file, "--endpoints", &endpoint]).expect_ok();
+    let restore = |dir: &str, flags: &str| {
+        let dir = stores.dir().join(dir).display().to_string();
+        let line = format!("snapshot restore {file} --data-dir {dir} {flags}");
+        kontiki(&Vec::from_iter(line.split_whitespace()))
+    };
+    let revision = |dir: &str, flags: &str| -> u64 {
+        let printed = restore(dir, flags).expect_ok();
+        let raised = regex::Regex::new(r"raised the revision from \d+ to (\d+)").unwrap();
+        raised.captures(&printed).unwrap()[1].parse().unwrap()
+    };
+    assert!(revision("first", "") < revision("second", ""));
+
+    let members = "--initial-cluster a=http://127.0.0.1:1,b=http://127.0.0.1:2";
+    let refused = restore("a", &format!("{members} --name a"));
+    assert!(!refused.success, "{refused:?}");
+    let suggested = refused.stderr.split('`').nth(1).unwrap();
+    for name in ["a", "b"] {
+        let raised = revision(name, &format!("{members} --name {name} {suggested}"));
+        assert_eq!(format!("--revision {raised}"), suggested);
+    }
+    let reused = restore("low", "--revision 1");
+    assert!(reused.stderr.contains("would reuse"), "{reused:?}");
+}
+
 /// With a low `RLIMIT_NOFILE`, the member raises the soft limit, and caps client connections so
 /// that the WAL and the engine can still open files.
 #[tokio::test]

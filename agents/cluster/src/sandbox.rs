@@ -11,7 +11,7 @@ use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_store::raft::node::InitialMember;
 use kontiki_store::snapshot::changes::RestorePoint;
 use kontiki_store::snapshot::entries::Entries;
-use kontiki_store::snapshot::restore::{DEFAULT_BUMP_REVISION, RestorePlan};
+use kontiki_store::snapshot::restore::RestorePlan;
 use serde_json::Value;
 
 use crate::backup::point::parse_restore_point;
@@ -46,6 +46,8 @@ pub struct SandboxArgs {
 pub struct Backup {
     source: RestoreSource,
     entries: Entries,
+    /// The same for all servers.
+    bump_revision: u64,
     pub network: ClusterNetwork,
     /// The Node objects, by name.
     pub nodes: Vec<Value>,
@@ -96,6 +98,7 @@ impl Backup {
         )?;
         Ok(Self {
             network: network.context("the snapshot is not that of a Kubernetes cluster")?,
+            bump_revision: source.bump()?,
             source,
             entries,
             nodes,
@@ -119,7 +122,7 @@ impl Backup {
             name: name.into(),
             initial_cluster: members.iter().map(to_member).collect(),
             cluster_token: kontiki_store::raft::DEFAULT_SERVER_TOKEN.into(),
-            bump_revision: DEFAULT_BUMP_REVISION,
+            bump_revision: self.bump_revision,
             mark_compacted: true,
             skip_hash_check: true,
             stopped: Arc::default(),

@@ -54,21 +54,20 @@ pub(crate) enum SnapshotCommand {
     /// Restore a Kontiki or etcd snapshot into the data directory of a new cluster's member
     ///
     /// Restore every member of the new cluster from the same file, each with its own --name but the
-    /// same --initial-cluster and --initial-cluster-token. Then start all members with those flags.
+    /// same --initial-cluster, --initial-cluster-token and --revision. Then start all members.
     /// Any other member must be added to the cluster and start with an empty data directory.
     ///
-    /// By default, the revision is raised far beyond the snapshot's (--bump-revision), and the
-    /// earlier history is marked as compacted. This makes API servers and controllers list again.
-    /// Otherwise the cluster would reuse revisions that they have seen since the snapshot was
-    /// taken, and they would wait for changes that never come. Do not disable this for a Kubernetes
-    /// cluster. `--bump-revision 0` keeps all revisions as they are in the snapshot, as etcd does
-    /// by default. If the cluster has been restored since the snapshot was taken, raise
-    /// --bump-revision by the revision that it has reached.
+    /// The revision is raised to the current time in microseconds, and the earlier history is
+    /// marked as compacted. This makes API servers and controllers list again. Otherwise the
+    /// cluster would reuse revisions that they have seen since the snapshot was taken, and they
+    /// would wait for changes that never come. `--bump-revision 0` keeps all revisions as they are
+    /// in the snapshot, as etcd does by default. Do not use that for a Kubernetes cluster.
     ///
     /// Example:
     ///
     ///   kontiki snapshot restore backup.db --data-dir /var/lib/kontiki --name a \
-    ///     --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380
+    ///     --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380 \
+    ///     --revision 1798835551394023
     #[command(verbatim_doc_comment)]
     Restore(RestoreArgs),
     /// Migrate from a running etcd: save a snapshot of it and restore that snapshot
@@ -181,13 +180,15 @@ pub(crate) struct NewMemberArgs {
     )]
     pub(crate) initial_advertise_peer_urls: Vec<String>,
 
-    /// Amount by which to raise the revision, so that the new cluster does not reuse revisions
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = kontiki_store::snapshot::restore::DEFAULT_BUMP_REVISION
-    )]
-    pub(crate) bump_revision: u64,
+    /// Revision at which the new cluster starts. For several members, give all the same output of
+    /// `date +%s%6N`, and a new one for each restore [default: the current time in microseconds]
+    #[arg(long, value_name = "N", conflicts_with = "bump_revision")]
+    pub(crate) revision: Option<u64>,
+
+    /// Amount by which to raise the snapshot's revision, as in etcd. Two restores of one snapshot
+    /// with the same amount use the same revisions
+    #[arg(long, value_name = "N")]
+    pub(crate) bump_revision: Option<u64>,
 
     /// Mark the history before the raised revision as compacted. Required if the revision is raised
     /// [default: true, unless --bump-revision is 0]

@@ -11,10 +11,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
+use kontiki_base::Revision;
 use kontiki_base::env::Env;
 use kontiki_cluster::backup::progress::ProgressDisplay;
-use kontiki_cluster::backup::restore::{DataDir, fetch_snapshot};
+use kontiki_cluster::backup::restore::{DataDir, bump_to_clock, fetch_snapshot, last_revision};
 use kontiki_cluster::backup::save::save_once;
 use kontiki_cluster::host::paths::STORE_DIR;
 use kontiki_control::plural::counted;
@@ -124,17 +125,45 @@ fn initial_cluster(args: &NewMemberArgs) -> Result<Vec<InitialMember>> {
     Ok(members)
 }
 
+/// Returns the plan without its bump, which depends on the snapshot.
 fn restore_plan(args: &NewMemberArgs, skip_hash_check: bool) -> Result<RestorePlan> {
+    let initial_cluster = initial_cluster(args)?;
+    // Members are restored one by one, so they cannot each read the clock.
+    ensure!(
+        initial_cluster.len() == 1 || args.revision.is_some() || args.bump_revision.is_some(),
+        "all members must start at the same revision, which no earlier restore has used: add \
+         `--revision {}` on each of them",
+        SystemEnv::new().now_wall().0.saturating_mul(1_000)
+    );
     Ok(RestorePlan {
         dir: args.data_dir.join(STORE_DIR),
         name: args.name.clone(),
-        initial_cluster: initial_cluster(args)?,
+        initial_cluster,
         cluster_token: args.initial_cluster_token.clone(),
-        bump_revision: args.bump_revision,
-        mark_compacted: args.mark_compacted.unwrap_or(args.bump_revision > 0),
+        bump_revision: 0,
+        mark_compacted: args.mark_compacted.unwrap_or(args.bump_revision != Some(0)),
         skip_hash_check,
         stopped: termination_flag(),
     })
+}
+
+/// Returns the amount by which to raise the revision of `file`. `highest` is the highest revision of
+/// the backups that it was built from.
+fn choose_bump(args: &NewMemberArgs, file: &SnapshotFile, highest: Revision) -> Result<u64> {
+    if let Some(bump) = args.bump_revision {
+        return Ok(bump);
+    }
+    let last = last_revision(file)?;
+    let Some(wanted) = args.revision else {
+        return Ok(bump_to_clock(last, highest, SystemEnv::new().now_wall()));
+    };
+    let used = last.max(highest);
+    ensure!(
+        wanted > used.get().unsigned_abs(),
+        "--revision {wanted} would reuse revisions, because the cluster has reached {used}: give \
+         all members the same output of `date +%s%6N`"
+    );
+    Ok(wanted - last.get().unsigned_abs())
 }
 
 /// Returns a flag that is set when the process is terminated. A restore does not yield, so it polls
@@ -155,11 +184,12 @@ async fn restore(args: RestoreArgs) -> Result<()> {
     let dir = DataDir::new(&args.member.data_dir, &plan)?;
     let bar = ProgressDisplay::new();
     let fetched = fetch_snapshot(&snapshot, args.at, dir.download_path(), &bar).await?;
-    let restored = restore_file(fetched.file.path(), plan, &args.member, &bar).await?;
+    let highest = fetched.highest_revision;
+    let restored = restore_file(fetched.file.path(), highest, plan, &args.member, &bar).await?;
     if restored.revision < fetched.highest_revision {
         eprintln!(
             "warning: the backups reach revision {0}, so those of the restored cluster would count \
-             as older: give it another --backup-to, or restore again with a --bump-revision above {0}",
+             as older: give it another --backup-to, or restore again without --bump-revision",
             fetched.highest_revision
         );
     }
@@ -168,16 +198,21 @@ async fn restore(args: RestoreArgs) -> Result<()> {
 
 async fn restore_file(
     file: &Path,
-    plan: RestorePlan,
+    highest: Revision,
+    mut plan: RestorePlan,
     member: &NewMemberArgs,
     bar: &ProgressDisplay,
 ) -> Result<RestoreSummary> {
     let members = plan.initial_cluster.clone();
     let random = SystemEnv::new().random_u64();
-    let restored = restore::restore(SnapshotFile::open(file)?, plan, random, &|progress| {
-        bar.update(progress)
-    })
-    .await?;
+    let file = SnapshotFile::open(file)?;
+    plan.bump_revision = match choose_bump(member, &file, highest) {
+        Ok(bump) => bump,
+        Err(error) if plan.skip_hash_check => return Err(error),
+        // A hash mismatch explains why the file cannot be read.
+        Err(error) => return Err(file.verify_hash(&|_| ()).map_or_else(Into::into, |_| error)),
+    };
+    let restored = restore::restore(file, plan, random, &|progress| bar.update(progress)).await?;
     bar.clear();
     print_restored(&restored, member, &members);
     Ok(restored)
@@ -267,7 +302,14 @@ async fn import(args: ImportArgs) -> Result<()> {
     )
     .await?;
     let bar = ProgressDisplay::new();
-    until_terminated(restore_file(file.path(), plan, &args.member, &bar)).await?;
+    until_terminated(restore_file(
+        file.path(),
+        Revision::ZERO,
+        plan,
+        &args.member,
+        &bar,
+    ))
+    .await?;
     println!(
         "Stop the old store first, and then point its clients at {}",
         args.listen_client

@@ -116,10 +116,17 @@ fn describe(replayed: &Replayed) -> String {
     format!("restoring {state} (revision {revision}), from {base} and its change log")
 }
 
+/// Returns the revision that a store has after it has loaded `file`, before any bump.
+pub fn last_revision(file: &SnapshotFile) -> Result<Revision> {
+    let status = file::status(file, &|_| {})?;
+    // A snapshot without keys reports revision 0, but a new store is at revision 1.
+    Ok(status.revision.max(status.compact).max(Revision::new(1)))
+}
+
 /// Returns the bump that raises `revision` to the time in microseconds. No store writes that fast,
 /// so the result also exceeds the revisions of earlier restores, which a fixed bump would repeat.
 /// Whatever the clock says, the result is far above `highest`, the highest revision of the backups.
-fn bump_to_clock(revision: Revision, highest: Revision, now: WallMs) -> u64 {
+pub fn bump_to_clock(revision: Revision, highest: Revision, now: WallMs) -> u64 {
     let used = highest.max(revision).get();
     let unused = used.saturating_add_unsigned(restore::DEFAULT_BUMP_REVISION);
     unused
@@ -164,6 +171,16 @@ impl RestoreSource {
         Ok(entries::read(&SnapshotFile::open(self.local_file.path())?)?)
     }
 
+    pub(crate) fn revision(&self) -> Result<Revision> {
+        last_revision(&SnapshotFile::open(self.local_file.path())?)
+    }
+
+    /// See [`bump_to_clock`].
+    pub(crate) fn bump(&self) -> Result<u64> {
+        let now = SystemEnv::new().now_wall();
+        Ok(bump_to_clock(self.revision()?, self.highest_revision, now))
+    }
+
     /// Restores the snapshot as the store of a single-member cluster. `converted` replaces its keys.
     pub(crate) async fn restore(
         &self,
@@ -173,8 +190,6 @@ impl RestoreSource {
         cluster_token: String,
         converted: Option<&Entries>,
     ) -> Result<RestoreSummary> {
-        let status = file::status(&SnapshotFile::open(self.local_file.path())?, &|_| {})?;
-        let revision = status.revision.max(status.compact);
         let plan = RestorePlan {
             dir: data_dir.join(STORE_DIR),
             name: name.into(),
@@ -184,11 +199,7 @@ impl RestoreSource {
                 client_urls: Vec::new(),
             }],
             cluster_token,
-            bump_revision: bump_to_clock(
-                revision,
-                self.highest_revision,
-                SystemEnv::new().now_wall(),
-            ),
+            bump_revision: self.bump()?,
             mark_compacted: true,
             // `fetch` has checked the hash, unless the user declined.
             skip_hash_check: true,
