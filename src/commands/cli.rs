@@ -30,6 +30,7 @@ use kontiki_tools::why::WhyArgs;
 use super::ca::CaCommand;
 use super::envtest::args::EnvtestArgs;
 use super::help::{CHAOS_GROUPS, Grouped as _, ROOT_GROUPS};
+use super::key::KeyCommand;
 use super::machine::MachineCommand;
 use super::manifest::Manifest;
 use super::member::MemberCommand;
@@ -123,6 +124,9 @@ pub(crate) enum Command {
     /// Rotate the certificate authorities (CAs) of an installed cluster
     #[command(subcommand, alias = "authority")]
     Ca(CaCommand),
+    /// Manage the cluster key, which encrypts the secrets in the store, and its recovery key
+    #[command(subcommand)]
+    Key(KeyCommand),
     /// Upgrade a cluster one machine at a time
     #[command(subcommand)]
     Upgrade(UpgradeCommand),

@@ -16,11 +16,11 @@ const REPORT_NOTHING: &[&str] = &[
     "up", "server", "agent", "store", "console",
     // These print or write a file in its own format.
     "manifest vpa", "manifest ingress", "proto export", "completion", "chaos schema", "chaos plan",
-    "chaos report", "demo scale", "snapshot save", "envtest",
+    "chaos report", "demo scale", "snapshot save", "envtest", "key generate",
     // These change something, and their exit code is the result.
     "down", "server install", "agent install", "uninstall", "login", "token revoke",
     "machine remove", "ca rotate", "undo", "image demo", "image import", "snapshot restore",
-    "snapshot import", "chaos gc",
+    "snapshot import", "chaos gc", "key confirm", "key enable", "key rotate",
 ];
 
 /// A flag whose name or placeholder ends with one of these words takes a duration.

@@ -54,6 +54,7 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Token(command) => command.run().await?,
         Command::Machine(command) => command.run().await?,
         Command::Ca(command) => command.run().await?,
+        Command::Key(command) => command.run().await?,
         Command::Upgrade(command) => command.run(config::check_startup).await?,
         Command::Manifest(manifest) => print!("{}", manifest.text()),
         Command::Apply(args) => Box::pin(kontiki_tools::apply::run(&args)).await?,

@@ -20,7 +20,7 @@ pub(crate) const ROOT_GROUPS: Groups = &[
     ),
     (
         "Cluster management",
-        &["token", "machine", "ca", "upgrade", "snapshot"],
+        &["token", "machine", "ca", "key", "upgrade", "snapshot"],
     ),
     (
         "Objects and their history",

@@ -157,10 +157,10 @@ async fn remove_machine(name: &str, force: bool, kube: &KubeArgs) -> Result<()> 
         match removed.member {
             Some(_) if removed.role == "witness" => println!(
                 "removed witness {name}. Wipe its disk, which still holds the cluster's data and, \
-                 without --encrypt-ca-keys, its CA keys"
+                 in a cluster without a cluster key, its secrets"
             ),
             Some(_) => println!(
-                "removed {} {name}. Wipe its disk, which still holds the cluster's CA keys",
+                "removed {} {name}. Wipe its disk, which still holds the CA keys and the cluster key",
                 removed.role
             ),
             None if Role::from_name(&removed.role) == Some(Role::User) => {

@@ -24,6 +24,7 @@ mod docs_tests;
 mod doctor;
 mod envtest;
 mod help;
+mod key;
 mod machine;
 mod manifest;
 mod member;

@@ -26,6 +26,16 @@ pub(crate) fn join_commands(printed: &str) -> [String; 3] {
     ]
 }
 
+/// Creates a cluster as version 0.4.0 did, and returns its join commands.
+pub(crate) fn install_without_cluster_key(server: &mut Machine, flags: &str) -> [String; 3] {
+    let prepared = server.install(&format!("kontiki server install --no-service {flags}"));
+    assert!(prepared.success, "{prepared:?}");
+    let remove = format!("rm {SERVER_PKI}/cluster-key.json");
+    server.run(&remove).expect_ok();
+    server.install("kontiki server install").expect_ok();
+    join_commands(&prepared.stderr)
+}
+
 #[track_caller]
 pub(crate) fn assert_fails_with(output: Output, expected: &str) {
     assert!(
@@ -196,11 +206,11 @@ fn witness_cluster_recovers_from_expired_certs_and_restores_from_backup() {
             ("peer", "peer-ca"),
             ("store", "store-ca"),
         ] {
-            expire_certificate(
-                &c1,
-                ca_name,
-                &member.file(&format!("{SERVER_PKI}/{leaf}.crt")),
-            );
+            // A witness has no administrator's certificate.
+            if leaf != "admin" || member.ip == c2.ip {
+                let cert = member.file(&format!("{SERVER_PKI}/{leaf}.crt"));
+                expire_certificate(&c1, ca_name, &cert);
+            }
         }
     }
     witness.start();
@@ -471,10 +481,7 @@ fn format_upgrade_waits_for_all_members_and_blocks_older_binaries() {
     }
     let [mut c1, mut c2, mut c3] = [("c1", 1), ("c2", 2), ("c3", 3)]
         .map(|(name, n)| Machine::new(name, &format!("127.25.5.{n}")));
-    let [server, _, _] = join_commands(
-        &c1.install("kontiki server install --shutdown-delay 0")
-            .expect_ok(),
-    );
+    let [server, _, _] = install_without_cluster_key(&mut c1, "--shutdown-delay 0");
     for witness in [&mut c2, &mut c3] {
         witness.install(&format!("{server} --witness")).expect_ok();
     }

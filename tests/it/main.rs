@@ -7,6 +7,7 @@ mod bench_cluster;
 mod bench_kube;
 mod chaos;
 mod cluster;
+mod cluster_key;
 mod commands;
 mod console;
 mod containers;

@@ -110,7 +110,7 @@ fn backups_are_on_by_default_and_their_failure_is_a_problem() {
 }
 
 /// Waits until the machine's backups cover a second that has not begun yet, and returns it.
-fn wait_until_shipped(machine: &Machine) -> jiff::Timestamp {
+pub(crate) fn wait_until_shipped(machine: &Machine) -> jiff::Timestamp {
     let start = jiff::Timestamp::now().as_second();
     let metric = regex::Regex::new(r"\nkontiki_backup_changes_timestamp_seconds (\d+)").unwrap();
     let shipped = until_ok("changes are shipped", || {
@@ -449,8 +449,9 @@ fn witness_is_recovered_only_with_the_encryption_keys() {
     let identity_first = keys.replace("providers: [", "providers: [{identity: {}}, ");
     fs::write(witness.file("keys.yaml"), identity_first).unwrap();
     let recovered = witness.install(&format!("{recover} {WITH_KEYS}"));
+    // The cluster key takes the place of `identity`.
     assert!(
-        recovered.success && recovered.stderr.contains("in plaintext"),
+        recovered.success && !recovered.stderr.contains("in plaintext"),
         "{recovered:?}"
     );
     witness.wait_for_output("kubectl get secret db -o jsonpath={.data.a}", "Yg==");

@@ -25,6 +25,10 @@ const FAKE_SYSTEMCTL: &str = r#"#!/bin/sh
 while [ -e "$HOME/$2" ]; do /bin/sleep 0.02; done
 "#;
 
+/// The recovery key that all commands find in their environment, unless [`Machine::env`] has another.
+const RECOVERY_KEY: &str =
+    "kontiki-recovery-111111111111111111111111111111111111111111111111111111111111111102d4";
+
 /// A machine that runs at most one service.
 #[derive(Debug)]
 pub struct Machine {
@@ -98,6 +102,7 @@ impl Machine {
         });
         command
             .args(args)
+            .env("KONTIKI_RECOVERY_KEY", RECOVERY_KEY)
             .envs(self.env.iter().copied())
             .env("HOME", self.dir.path())
             .current_dir(self.dir.path());

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use kontiki_apiserver::{CaKeyCipher, Imported, ObjectImporter, SERVICE_ALLOCATION_KEY};
+use kontiki_apiserver::{
+    CaKeyCipher, ClusterKeys, Imported, ObjectImporter, SERVICE_ALLOCATION_KEY,
+};
 use kontiki_base::format::FORMAT_KEY;
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_store::raft::node::InitialMember;
@@ -19,8 +21,10 @@ use crate::backup::restore::{DOWNLOAD_FILE, RestoreSource};
 use crate::backup::s3::S3Args;
 use crate::host::paths::STORE_DIR;
 use crate::lifecycle::network;
-use crate::lifecycle::records::NETWORK_KEY;
+use crate::lifecycle::records::{CLUSTER_KEY_KEY, NETWORK_KEY};
 use crate::migrate::is_upstream_snapshot;
+use crate::pki::cluster_key::KeyRecord;
+use crate::pki::recovery_key::RecoveryKey;
 
 const NODES_PREFIX: &[u8] = b"/registry/minions/";
 
@@ -36,6 +40,10 @@ pub struct SandboxArgs {
     /// Time to restore, such as 2027-01-01T09:30:00Z, an age such as 10m, or `latest`
     #[arg(long, value_name = "TIME", requires = "from", value_parser = parse_restore_point)]
     at: Option<RestorePoint>,
+
+    /// File with the recovery key that opens the backup [default: KONTIKI_RECOVERY_KEY]
+    #[arg(long, value_name = "FILE", requires = "from")]
+    recovery_key_file: Option<PathBuf>,
 
     /// EncryptionConfiguration that decrypts the backup
     #[arg(long, value_name = "FILE", requires = "from")]
@@ -76,14 +84,26 @@ impl Backup {
             "kube-apiserver wrote this snapshot: a sandbox needs one of Kontiki"
         );
         let mut entries = source.entries()?;
+        let record = entries.remove(CLUSTER_KEY_KEY.as_bytes());
         entries.retain(|key, _| is_copied(key));
         let importer = ObjectImporter::open(args.encryption_provider_config.clone())?;
+        let mut values = entries.values();
+        let needs_key = values.any(|entry| ClusterKeys::have_encrypted(&entry.value));
+        if let Some(record) = record.filter(|_| needs_key) {
+            let key = RecoveryKey::given(args.recovery_key_file.as_deref())?;
+            let keys = KeyRecord::from_json(&record.value)?.recover(key.as_ref())?;
+            importer.set_cluster_keys(&keys.for_encryption());
+        }
         let mut nodes = Vec::new();
-        for (key, entry) in &entries {
-            let decryptable = importer.check_decryptable(key.clone(), entry.value.clone());
-            decryptable.await.context(
+        for (key, entry) in &mut entries {
+            let plaintext = importer.decrypt(key.clone(), entry.value.clone());
+            let plaintext = plaintext.await.context(
                 "the backup's objects are encrypted: add the cluster's --encryption-provider-config",
             )?;
+            // The sandbox must not keep the cluster key, which opens the original's CA keys too.
+            if ClusterKeys::have_encrypted(&entry.value) {
+                entry.value = plaintext;
+            }
             if key.starts_with(NODES_PREFIX)
                 && let Imported::Object { object, .. } =
                     importer.decode(key, entry.value.clone()).await?

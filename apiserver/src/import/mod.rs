@@ -22,6 +22,7 @@ use kontiki_tree::Value;
 use self::versions::DecodeResult;
 use crate::authn::service_account::imported_keys::ImportedKey;
 use crate::storage::codec;
+use crate::storage::encryption::cluster_keys::ClusterKeys;
 use crate::storage::encryption::keyring::Keyring;
 
 const REGISTRY_PREFIX: &str = "/registry/";
@@ -103,6 +104,11 @@ impl ObjectImporter {
         })
     }
 
+    /// Also decrypts and encrypts with these keys.
+    pub fn set_cluster_keys(&self, keys: &ClusterKeys) {
+        self.keyring.set_cluster_keys(keys);
+    }
+
     /// Decrypts and decodes the value of one key.
     ///
     /// # Errors
@@ -136,17 +142,18 @@ impl ObjectImporter {
         })
     }
 
-    /// Checks that a value is not encrypted, or can be decrypted.
+    /// Returns the plaintext of a value, which need not be encrypted.
     ///
     /// # Errors
     /// Fails if the `EncryptionConfiguration` has no key for it.
-    pub async fn check_decryptable(&self, key: Bytes, value: Bytes) -> Result<(), ImportError> {
+    pub async fn decrypt(&self, key: Bytes, value: Bytes) -> Result<Bytes, ImportError> {
         let mut kv = KeyValue {
             key,
             value,
             ..KeyValue::default()
         };
-        Ok(self.keyring.decrypt(&mut kv).await?)
+        self.keyring.decrypt(&mut kv).await?;
+        Ok(kv.value)
     }
 
     /// Returns whether a value is encrypted, and a server would rewrite it in plaintext.

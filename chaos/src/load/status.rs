@@ -96,6 +96,10 @@ impl StatusClient {
             Ok(reported) => (sample.problems, sample.alerts) = reported,
             Err(error) => sample.error = Some(format!("{error:#}")),
         }
+        // A cluster that is being rolled back and forth cannot have a cluster key yet.
+        for problems in [&mut sample.problems, &mut sample.alerts] {
+            problems.retain(|problem| problem.cause != "cluster-key");
+        }
         sample.returned_at = self.run.now();
         sample
     }

@@ -6,6 +6,7 @@
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | objects may be encrypted at rest |
 //! | 3 | 0.4.0 | the CA keys may be encrypted |
+//! | 4 | 0.5.0 | values may be encrypted with the cluster key |
 
 /// The format of a cluster that has never raised its format. Also assumed for a member that does
 /// not report which format it supports.
@@ -14,8 +15,10 @@ pub const INITIAL_FORMAT: u32 = 1;
 pub const ENCRYPTION_FORMAT: u32 = 2;
 /// The format that `--encrypt-ca-keys` requires.
 pub const ENCRYPTED_CA_KEYS_FORMAT: u32 = 3;
+/// The format that the cluster key requires.
+pub const CLUSTER_KEY_FORMAT: u32 = 4;
 /// The newest format that this binary can read.
-pub const MAX_SUPPORTED_FORMAT: u32 = ENCRYPTED_CA_KEYS_FORMAT;
+pub const MAX_SUPPORTED_FORMAT: u32 = CLUSTER_KEY_FORMAT;
 
 /// The store key that holds the cluster's format as a decimal number.
 pub const FORMAT_KEY: &str = "/kontiki/format";

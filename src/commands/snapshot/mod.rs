@@ -18,6 +18,7 @@ use kontiki_cluster::backup::progress::ProgressDisplay;
 use kontiki_cluster::backup::restore::{DataDir, bump_to_clock, fetch_snapshot, last_revision};
 use kontiki_cluster::backup::save::save_once;
 use kontiki_cluster::host::paths::STORE_DIR;
+use kontiki_cluster::lifecycle::records::CLUSTER_KEY_KEY;
 use kontiki_control::plural::counted;
 use kontiki_proto::env::{SystemEnv, terminated};
 use kontiki_store::raft::node::InitialMember;
@@ -212,6 +213,13 @@ async fn restore_file(
         // A hash mismatch explains why the file cannot be read.
         Err(error) => return Err(file.verify_hash(&|_| ()).map_or_else(Into::into, |_| error)),
     };
+    // The restore itself reports a file that cannot be read.
+    if let Ok(Some(_)) = file::latest_value(&file, CLUSTER_KEY_KEY.as_bytes()) {
+        bar.println(
+            "note: the secrets in this snapshot stay encrypted. To bring its cluster back, use \
+             `kontiki server install --restore` with the recovery key",
+        );
+    }
     let restored = restore::restore(file, plan, random, &|progress| bar.update(progress)).await?;
     bar.clear();
     print_restored(&restored, member, &members);

@@ -28,7 +28,7 @@ use kontiki_cluster::config::tls::TlsArgs;
 use kontiki_cluster::host::address::sort_local_first;
 use kontiki_cluster::host::files::read_file;
 use kontiki_cluster::lifecycle::installed::InstalledServer;
-use kontiki_cluster::lifecycle::{data_format, network, supersession};
+use kontiki_cluster::lifecycle::{cluster_key, data_format, network, supersession};
 use kontiki_cluster::store::config::{member_config, restrict_access};
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_control::cluster_state::Settings;
@@ -85,6 +85,7 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
     // because no other component does.
     store_config.quota_backend_bytes = -1;
     store_config.bookkeeping_prefix = Some("/kontiki/");
+    store_config.snapshot_veto = installed.is_some().then_some(cluster_key::SNAPSHOT_VETO);
     (store_config.history_window, store_config.history_max_bytes) =
         (HISTORY_WINDOW, MAX_HISTORY_BYTES);
     let memory = MemoryManager::new(args.memory);
@@ -122,7 +123,7 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
     let member = async {
         // Remembers a signal that arrives between two phases of the startup.
         let termination = watch_termination();
-        let format_ready = wait_for_format(&args, &store).await;
+        let format_ready = wait_for_format(&args, installed.as_ref(), &store).await;
         if !matches!(format_ready, Ok(true)) {
             monitor.shut_down_with(store).await;
             return format_ready.map(drop);
@@ -157,10 +158,15 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
 
 /// Waits until the cluster has the data format that this server writes. Returns false if the
 /// process is terminated first.
-async fn wait_for_format(args: &ServerArgs, store: &StoreHandle) -> Result<bool> {
+async fn wait_for_format(
+    args: &ServerArgs,
+    installed: Option<&InstalledServer>,
+    store: &StoreHandle,
+) -> Result<bool> {
+    let for_cluster_key = installed.map_or(0, InstalledServer::required_format);
+    let needed = args.security.required_format().max(for_cluster_key);
     tokio::select! {
-        format_ready =
-            data_format::wait_for_format(store.service(), args.security.required_format()) => {
+        format_ready = data_format::wait_for_format(store.service(), needed) => {
             format_ready.map(|()| true)
         }
         reason = wait_for_failure(store) => Err(anyhow::anyhow!("the store stopped: {reason}")),

@@ -21,7 +21,7 @@ use kontiki_cluster::lifecycle::records::{Records, ServerRecord};
 use kontiki_cluster::lifecycle::service::{MachinesService, OwnFitness};
 use kontiki_cluster::lifecycle::upgrade::MemberUpgrades;
 use kontiki_cluster::lifecycle::{
-    ca_rotation, membership, policy_record, revocation, witness_certs,
+    ca_rotation, cluster_key, membership, policy_record, revocation, witness_certs,
 };
 use kontiki_cluster::pki::ca::CaKind;
 use kontiki_store::config::Pem;
@@ -157,9 +157,7 @@ impl<'a> ServerLifecycle<'a> {
         let Some(installed) = &self.installed else {
             return api;
         };
-        installed
-            .ca_key_cipher
-            .get_or_init(|| api.security.ca_key_cipher());
+        cluster_key::load(&self.records, installed, api.security.ca_key_cipher()).await;
         revocation::apply(&self.records, installed).await;
         api.security.revoked_keys = installed.revoked_keys.clone();
         match installed.cas().front_proxy_identity() {
@@ -237,11 +235,8 @@ impl<'a> ServerLifecycle<'a> {
                         .iter()
                         .map(|policy| policy_record::run(&self.records, policy))
                 ),
-                join_all(
-                    self.backups
-                        .iter()
-                        .map(|backups| backups.run(&self.records.0))
-                ),
+                join_all(self.backups.iter().map(|backups| self.run_backups(backups))),
+                join_all(installed.map(|installed| cluster_key::run(&self.records, installed))),
                 join_all(installed.map(|installed| ca_rotation::run(&self.records, installed))),
             );
         };
@@ -268,6 +263,15 @@ impl<'a> ServerLifecycle<'a> {
                 .for_each(|api| api.set_no_quorum_reason(reason.clone()))),
             std::future::pending::<()>(),
         );
+    }
+
+    async fn run_backups(&self, backups: &ServerBackups) {
+        // The default directory shares its disk with the cluster key. Backups elsewhere outlive that,
+        // and then open only with the recovery key.
+        if self.args.backups().is_some_and(|it| !it.is_default) {
+            cluster_key::wait_until_recoverable(&self.records).await;
+        }
+        backups.run(&self.records.0).await;
     }
 
     /// Loads changed certificates into the API server and, if it accepts them, into `next`.

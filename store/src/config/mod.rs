@@ -75,6 +75,15 @@ pub struct HttpAccess {
     pub allowed_hosts: Vec<String>,
 }
 
+/// Lets the value of one key keep clients from saving a snapshot that would be of no use. It does
+/// not apply without a quorum, when nobody could change that value.
+#[derive(Clone, Copy, Debug)]
+pub struct SnapshotVeto {
+    pub key: &'static str,
+    /// Takes the key's value, and returns why there must be no snapshot.
+    pub reason: fn(&[u8]) -> Option<&'static str>,
+}
+
 pub struct StoreConfig {
     /// This member's name, which must appear in `initial_cluster`.
     pub name: String,
@@ -125,6 +134,7 @@ pub struct StoreConfig {
     /// short of disk space still accepts a limited amount of writes to them, lease grants, and
     /// deletes that come with a small put. Otherwise it rejects all of those, as etcd does.
     pub bookkeeping_prefix: Option<&'static str>,
+    pub snapshot_veto: Option<SnapshotVeto>,
     /// etcd's `--auto-compaction-mode`, which determines how `auto_compaction_retention` is
     /// interpreted.
     pub auto_compaction_mode: CompactionMode,
@@ -177,6 +187,7 @@ impl StoreConfig {
             quota_backend_bytes: 0,
             disk_reserve_bytes: DISK_RESERVE_BYTES,
             bookkeeping_prefix: None,
+            snapshot_veto: None,
             auto_compaction_mode: CompactionMode::Periodic,
             auto_compaction_retention: "0".into(),
             history_window: Duration::ZERO,

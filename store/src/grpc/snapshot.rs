@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
+use kontiki_base::KeyRange;
 use kontiki_base::env::Env;
+use kontiki_base::kv::RangeReq;
 use kontiki_base::limits;
 use kontiki_proto::etcd::etcdserverpb as pb;
 use tokio::sync::{Semaphore, mpsc};
@@ -56,6 +58,13 @@ impl Api {
                 "read barrier failed; the snapshot contains this member's local state and may be \
                  stale"
             );
+        } else if let Some(veto) = self.service.snapshot_veto {
+            let request = RangeReq::new(KeyRange::single(veto.key));
+            let stored = self.service.reader.range_uncounted(request).await;
+            let stored = stored.map_err(|error| Status::unavailable(error.to_string()))?;
+            if let Some(reason) = stored.kvs.first().and_then(|kv| (veto.reason)(&kv.value)) {
+                return Err(Status::failed_precondition(format!("kontiki: {reason}")));
+            }
         }
         let source = SnapshotSource {
             view: self.service.reader.view(),

@@ -315,6 +315,7 @@ pub(crate) fn build_service(
         progress_notify_interval,
         request_limits,
         client_memory: config.client_memory.clone(),
+        snapshot_veto: config.snapshot_veto,
         quota,
         status,
     });

@@ -26,7 +26,7 @@ use kontiki_proto::store::{MemberObservations, Replaced, Silent};
 use tokio::sync::watch;
 
 use crate::auth::Auth;
-use crate::config::RequestLimits;
+use crate::config::{RequestLimits, SnapshotVeto};
 use crate::lease::Leases;
 use crate::metrics::{Metrics, MetricsSample};
 use crate::raft::{Consensus, Member, RaftStatus, Role, VitalsHandler};
@@ -118,6 +118,7 @@ pub struct Service {
     pub quota: Arc<QuotaEnforcer>,
     pub request_limits: RequestLimits,
     pub client_memory: Budget,
+    pub(crate) snapshot_veto: Option<SnapshotVeto>,
     /// A receiver obtained from `consensus.status()`.
     pub status: watch::Receiver<RaftStatus>,
 }

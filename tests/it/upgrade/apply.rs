@@ -107,7 +107,7 @@ fn every_obstacle_has_a_clear_outcome() {
     let downgrade = "kontiki upgrade apply /mnt/ancient --allow-downgrade";
     site.fails_with(
         downgrade,
-        "w1 failed: the cluster's data has format 1, but version 0.0.1",
+        "w1 failed: the cluster's data has format 4, but version 0.0.1",
     );
     site.run("w1", "mount -o remount,size=200m /var/lib");
     site.fails_with(downgrade, "the disk is too full");

@@ -83,6 +83,7 @@ impl Site {
                 &format!("kontiki server install {flags} >/mnt/join"),
             );
             self.run(ADMIN, "$(grep 'kontiki login' /mnt/join)");
+            self.run(ADMIN, "kontiki key confirm --recovery-key-file /mnt/join");
         } else {
             self.run(
                 machine,

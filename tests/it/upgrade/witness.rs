@@ -10,7 +10,8 @@ use kontiki_tests::run::have;
 use kontiki_wait::blocking::{eventually, let_time_pass, until_ok};
 
 use super::site::{ADMIN, Request, Site, errors, longest_gap};
-use crate::machines::{SERVER_PKI, assert_fails_with, join_commands};
+use crate::cluster_key::NO_RECOVERY_KEY;
+use crate::machines::{SERVER_PKI, assert_fails_with, install_without_cluster_key, join_commands};
 
 const WITH_KEYS: &str = "--encryption-provider-config keys.yaml";
 const KEYS: &str = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\n\
@@ -91,6 +92,7 @@ fn witness_works_and_recovers_without_ever_seeing_a_ca_key() {
     c1.kill();
 
     let recover = "kontiki server install --recover";
+    far.env.push(NO_RECOVERY_KEY);
     assert_fails_with(far.install(recover), "has the CA keys only encrypted");
     assert!(far.is_running());
     far.install(&format!("{recover} {WITH_KEYS} --encrypt-ca-keys"))
@@ -107,8 +109,7 @@ fn existing_cluster_takes_the_ca_keys_from_its_witness_and_is_restored() {
     }
     let [mut c1, mut c2, mut far, mut late, mut restored] =
         machines(62, ["c1", "c2", "far", "late", "restored"]);
-    let created = c1.install(&format!("kontiki server install {WITH_KEYS}"));
-    let [server, ..] = join_commands(&created.expect_ok());
+    let [server, ..] = install_without_cluster_key(&mut c1, WITH_KEYS);
     c2.install(&format!("{server} {WITH_KEYS}")).expect_ok();
     far.install(&format!("{server} --witness")).expect_ok();
     assert!(

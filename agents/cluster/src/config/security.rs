@@ -306,9 +306,8 @@ pub struct SecurityArgs {
     #[arg(long, help_heading = ENCRYPTION_HEADING, value_name = "FILE")]
     pub(crate) encryption_provider_config: Option<PathBuf>,
 
-    /// Encrypt the CA keys in the store like Secrets, and give them to no witness. Applies to the
-    /// whole cluster, and cannot be undone. Needs --encryption-provider-config. Installed servers
-    /// only
+    /// In an installed cluster without a cluster key: encrypt the CA keys in the store like Secrets,
+    /// and give them to no witness. Cannot be undone. Needs --encryption-provider-config
     #[arg(long, help_heading = ENCRYPTION_HEADING)]
     pub(crate) encrypt_ca_keys: bool,
 }

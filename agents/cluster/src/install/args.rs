@@ -85,6 +85,12 @@ pub struct ServerInstallArgs {
     /// the other servers are permanently lost
     #[arg(long, conflicts_with_all = ["join", "restore"], help_heading = heading::RECOVERY)]
     pub(crate) recover: bool,
+
+    /// File with the recovery key, which opens the backup for --restore and a witness for --recover.
+    /// For a new cluster, a saved key from `kontiki key generate`, which then needs no confirmation
+    /// [default: KONTIKI_RECOVERY_KEY]
+    #[arg(long, value_name = "FILE", conflicts_with = "join", help_heading = heading::RECOVERY)]
+    pub(crate) recovery_key_file: Option<PathBuf>,
 }
 
 /// The flags that accompany `--restore`.

@@ -5,6 +5,7 @@
 //! - `installer`: the shared steps, such as merging settings and waiting for readiness.
 //! - `preflight`, `floating`: the checks of the host, and of the floating address.
 //! - `systemd`: the systemd unit.
+//! - `keys`: the cluster key and the recovery key of a new or restored cluster.
 //! - `restore`: reads a snapshot of Kontiki, kubeadm or k3s.
 //! - `recover`: prepares the last surviving server to become a cluster of its own.
 //! - `server`, `server_host`: creates, joins or restores a cluster.
@@ -14,6 +15,7 @@ pub mod agent;
 pub mod args;
 mod floating;
 mod installer;
+mod keys;
 mod preflight;
 mod recover;
 mod restore;

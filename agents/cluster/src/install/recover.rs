@@ -120,7 +120,10 @@ async fn check_running_server(args: &ServerArgs, tls: &ClientTls) -> Result<()> 
 }
 
 /// Stops the server, and leaves its data directory with a snapshot in place of the store.
-pub(super) async fn prepare(installer: &mut Installer<ServerArgs>) -> Result<Recovery> {
+pub(super) async fn prepare(
+    installer: &mut Installer<ServerArgs>,
+    has_recovery_key: bool,
+) -> Result<Recovery> {
     let mut args = installer.service_args()?;
     // A witness may be given this flag only because it becomes a server.
     args.security.encrypt_ca_keys = false;
@@ -135,9 +138,11 @@ pub(super) async fn prepare(installer: &mut Installer<ServerArgs>) -> Result<Rec
     let installed = InstalledServer::open(&mut args)?
         .context("the settings do not describe an installed server")?;
     ensure!(
-        installed.cas().has_keys() || args.security.encryption_provider_config.is_some(),
-        "cannot recover: this witness has the CA keys only encrypted. Copy the servers' encryption \
-         configuration here, and add --encryption-provider-config FILE. Nothing was changed"
+        installed.cas().has_keys()
+            || has_recovery_key
+            || args.security.encryption_provider_config.is_some(),
+        "cannot recover: this witness has the CA keys only encrypted. Add --recovery-key-file \
+         FILE, and the servers' --encryption-provider-config if they had one. Nothing was changed"
     );
     let tls = LeafCert::STORE.client_tls(&installed.dir)?;
     check_running_server(&args, &tls).await?;

@@ -4,12 +4,13 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use kontiki_apiserver::{CaKeyCipher, ObjectImporter, SERVICE_ALLOCATION_KEY};
+use kontiki_apiserver::{CaKeyCipher, ClusterKeys, ObjectImporter, SERVICE_ALLOCATION_KEY};
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_store::snapshot::entries::Entries;
 
 use super::args::RestoreArgs;
 use super::installer::Installer;
+use super::keys::OperatorKey;
 use super::server_host::{self, PortCheck};
 use crate::backup::restore::RestoreSource;
 use crate::backup::s3::S3Args;
@@ -19,10 +20,11 @@ use crate::doctor::report::Check;
 use crate::host::environment::{process_variables, read_env_file, server_env_file};
 use crate::host::paths::{PKI_DIR, STORE_DIR};
 use crate::lifecycle::policy_record;
-use crate::lifecycle::records::{CAS_KEY, EPOCH_KEY, NETWORK_KEY, POLICY_KEY};
+use crate::lifecycle::records::{CAS_KEY, CLUSTER_KEY_KEY, EPOCH_KEY, NETWORK_KEY, POLICY_KEY};
 use crate::migrate::{Migration, is_upstream_snapshot};
 use crate::pki::ca::{CaKind, CaSet, Predecessor};
 use crate::pki::certificate::random_bytes;
+use crate::pki::cluster_key::{KeyRecord, KeySet};
 
 const PLAINTEXT_WARNING: &str = "the server will store encrypted objects of the snapshot in \
     plaintext, because --encryption-provider-config has `identity` first for their resource, or \
@@ -32,7 +34,9 @@ const PLAINTEXT_WARNING: &str = "the server will store encrypted objects of the 
 pub(super) struct Restore {
     source: RestoreSource,
     cas: CaSet,
-    /// The converted contents, if kube-apiserver wrote the snapshot.
+    /// `None` if the snapshot's cluster had no cluster key.
+    cluster_keys: Option<KeySet>,
+    /// The contents to restore, if they differ from the snapshot's.
     converted: Option<Entries>,
 }
 
@@ -55,6 +59,7 @@ impl Restore {
         installer: &mut Installer<ServerArgs>,
         snapshot: &Path,
         flags: &RestoreArgs,
+        key: &OperatorKey,
         download: PathBuf,
     ) -> Result<Self> {
         // With `--no-service`, stdout must contain only the unit.
@@ -72,12 +77,14 @@ impl Restore {
             RestoreSource::fetch(&location, flags.at, download, flags.skip_hash_check).await?;
         let stored_cas = source.value(CAS_KEY)?;
         if stored_cas.is_none() && is_upstream_snapshot(&source)? {
+            let cluster_keys = key.new_cluster_key()?;
             let migration = Migration::prepare(
                 source.entries()?,
                 flags.restore_pki.as_deref(),
                 &installer.prefix,
                 &*installer.service_args()?,
                 installer.settings.clone(),
+                &cluster_keys.for_encryption(),
             )
             .await?;
             report(&migration.report());
@@ -96,6 +103,7 @@ impl Restore {
             return Ok(Self {
                 source,
                 cas,
+                cluster_keys: Some(cluster_keys),
                 converted: Some(entries),
             });
         }
@@ -108,13 +116,25 @@ impl Restore {
             .args
             .ignore_preflight_errors
             .contains(&Check::Encryption);
+        let args = installer.service_args()?;
+        let mut entries = source.entries()?;
+        let cluster_keys = match open_cluster_keys(&entries, key, &args) {
+            // A snapshot that is not from an installed cluster becomes a new one.
+            Ok(None) if stored_cas.is_none() => Some(key.new_cluster_key()?),
+            Ok(keys) => keys,
+            Err(error) => Some(replace_cluster_key(&entries, key, is_key_lost, error)?),
+        };
+        let importer = ObjectImporter::open(args.security.encryption_provider_config.clone())?;
+        if let Some(keys) = &cluster_keys {
+            importer.set_cluster_keys(&keys.for_encryption());
+        }
         if !is_key_lost {
-            check_decryptable(&source, &*installer.service_args()?).await?;
+            check_decryptable(&entries, &importer).await?;
         }
         let cas = if let Some(json) = stored_cas {
             let stored =
                 CaSet::from_json(&json).context("cannot load the CAs from the snapshot")?;
-            match decrypt_cas(&source, &stored, &*installer.service_args()?).await {
+            match decrypt_cas(&entries, &stored, &importer).await {
                 Ok(cas) => {
                     report(
                         "the snapshot is from an installed cluster: its objects and CAs are kept",
@@ -144,10 +164,12 @@ impl Restore {
             );
             CaSet::generate()?
         };
+        let is_changed = is_key_lost && drop_lost_values(&mut entries, &importer).await;
         Ok(Self {
             source,
             cas,
-            converted: None,
+            cluster_keys,
+            converted: is_changed.then_some(entries),
         })
     }
 
@@ -170,13 +192,13 @@ impl Restore {
             .unwrap_or(0))
     }
 
-    /// Creates the store of a single-member cluster, and returns the cluster's CAs.
+    /// Creates the store of a single-member cluster, and returns the cluster's CAs and keys.
     pub(super) async fn write(
         self,
         args: &ServerArgs,
         peer_url: String,
         cluster_token: String,
-    ) -> Result<CaSet> {
+    ) -> Result<(CaSet, Option<KeySet>)> {
         let member = &args.member;
         let converted = self.converted.as_ref();
         let summary = self
@@ -190,29 +212,94 @@ impl Restore {
             )
             .await?;
         eprintln!("restored {} keys", summary.keys);
-        Ok(self.cas)
+        Ok((self.cas, self.cluster_keys))
     }
 }
 
+fn key_record(entries: &Entries) -> Result<Option<KeyRecord>> {
+    let entry = entries.get(CLUSTER_KEY_KEY.as_bytes());
+    entry.map(|it| KeyRecord::from_json(&it.value)).transpose()
+}
+
+/// Returns the cluster keys of a snapshot, if its cluster had any.
+fn open_cluster_keys(
+    entries: &Entries,
+    key: &OperatorKey,
+    args: &ServerArgs,
+) -> Result<Option<KeySet>> {
+    let pki_dir = args.member.data_dir.join(PKI_DIR);
+    let record = key_record(entries)?;
+    record.map(|it| key.open(&it, &pki_dir)).transpose()
+}
+
+/// Returns a new cluster key in place of one that cannot be opened, because of `error`. Fails if
+/// that would lose a value, unless the operator has accepted the loss.
+fn replace_cluster_key(
+    entries: &Entries,
+    key: &OperatorKey,
+    is_key_lost: bool,
+    error: anyhow::Error,
+) -> Result<KeySet> {
+    let is_needed = entries
+        .values()
+        .any(|entry| ClusterKeys::have_encrypted(&entry.value));
+    if is_needed && !is_key_lost {
+        anyhow::bail!(
+            "{error:#}. Nothing was written. If the key is lost, --ignore-preflight-errors \
+             encryption restores everything but the Secrets and the CAs"
+        );
+    }
+    let previous = key_record(entries)?.map_or(0, |record| record.state.serial);
+    Ok(key
+        .new_cluster_key()?
+        .changed(|state| state.serial += previous))
+}
+
 /// Returns the snapshot's CAs with their private keys, which `stored` lacks if they are encrypted.
-async fn decrypt_cas(source: &RestoreSource, stored: &CaSet, args: &ServerArgs) -> Result<CaSet> {
+async fn decrypt_cas(
+    entries: &Entries,
+    stored: &CaSet,
+    importer: &ObjectImporter,
+) -> Result<CaSet> {
     if stored.has_keys() {
         return Ok(stored.clone());
     }
-    let encrypted = source.value(CaKeyCipher::KEY)?;
+    let encrypted = entries.get(CaKeyCipher::KEY.as_bytes());
     let encrypted = encrypted.context("the snapshot does not have them")?;
-    let cipher = CaKeyCipher::open(args.security.encryption_provider_config.clone())?;
-    CaSet::from_json(&cipher.decrypt(encrypted).await?)
+    let json = importer.decrypt(CaKeyCipher::KEY.into(), encrypted.value.clone());
+    CaSet::from_json(&json.await?)
+}
+
+/// Deletes the values that a lost cluster key has encrypted. The server would never become ready
+/// with them. Returns whether there were any.
+async fn drop_lost_values(entries: &mut Entries, importer: &ObjectImporter) -> bool {
+    let mut lost = Vec::new();
+    for (key, entry) in entries.iter() {
+        let value = entry.value.clone();
+        if ClusterKeys::have_encrypted(&value)
+            && importer.decrypt(key.clone(), value).await.is_err()
+        {
+            lost.push(key.clone());
+        }
+    }
+    if !lost.is_empty() {
+        eprintln!(
+            "warning: the cluster key is lost, so the Secrets and the object history are left out"
+        );
+        entries.retain(|key, _| {
+            !key.starts_with(b"/kontiki/history/") && lost.binary_search(key).is_err()
+        });
+    }
+    !lost.is_empty()
 }
 
 /// Fails if the snapshot has objects that the server could not read. It would never become ready,
 /// and would store new Secrets unencrypted. Warns if the server would decrypt objects for good.
-async fn check_decryptable(source: &RestoreSource, args: &ServerArgs) -> Result<()> {
-    let importer = ObjectImporter::open(args.security.encryption_provider_config.clone())?;
+async fn check_decryptable(entries: &Entries, importer: &ObjectImporter) -> Result<()> {
     let mut loses_encryption = false;
-    for (key, entry) in source.entries()? {
-        loses_encryption |= importer.loses_encryption(&key, &entry.value);
-        importer.check_decryptable(key, entry.value).await.context(
+    for (key, entry) in entries {
+        loses_encryption |= importer.loses_encryption(key, &entry.value);
+        importer.decrypt(key.clone(), entry.value.clone()).await.context(
             "the cluster's objects are encrypted: add its --encryption-provider-config. If a key \
              is lost, add --ignore-preflight-errors encryption, and use etcdctl to delete the \
              objects and then the prefix /kontiki/history/",
@@ -230,10 +317,11 @@ pub(super) async fn dry_run(
     installer: &mut Installer<ServerArgs>,
     snapshot: &Path,
     flags: &RestoreArgs,
+    key: &OperatorKey,
 ) -> Result<()> {
     let name = format!("kontiki-{:016x}.db", u64::from_be_bytes(random_bytes()?));
     let download = std::env::temp_dir().join(name);
-    let network = Restore::prepare(installer, snapshot, flags, download)
+    let network = Restore::prepare(installer, snapshot, flags, key, download)
         .await?
         .network()?;
     let ip = server_host::choose_addresses(installer, network.as_ref())?;

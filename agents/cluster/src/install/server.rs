@@ -15,6 +15,7 @@ use serde_json::json;
 use super::args::{RestoreArgs, ServerInstallArgs};
 use super::floating;
 use super::installer::{Installer, SettingsParser};
+use super::keys::{OperatorKey, remind_to_confirm};
 use super::recover::Recovery;
 use super::restore::{self, Restore, Rollback};
 use super::server_host::{self, PortCheck};
@@ -39,6 +40,7 @@ use crate::lifecycle::witness_certs::{self, WitnessKeys};
 use crate::pki::ca::{CaKind, CaSet};
 use crate::pki::ca_pin::CaPin;
 use crate::pki::certificate::unix_now;
+use crate::pki::cluster_key::{KeyFile, KeySet};
 use crate::pki::epoch::Epoch;
 use crate::pki::leaf::LeafCert;
 use crate::pki::token::{JoinToken, Role};
@@ -66,15 +68,17 @@ pub async fn run(
     args.security.encrypt_ca_keys &= !install.recover;
     crate::lifecycle::installed::validate_args(&args)?;
     check_server_files(&args, &installer.file.path).await?;
+    let key = OperatorKey::new(install.recovery_key_file.as_deref())?;
     let flags = &install.restore_flags;
     if flags.dry_run {
         let snapshot = install.restore.context("--dry-run requires --restore")?;
-        return Box::pin(restore::dry_run(&mut installer, &snapshot, flags)).await;
+        return Box::pin(restore::dry_run(&mut installer, &snapshot, flags, &key)).await;
     }
     Box::pin(floating::check(&installer)).await?;
     let mut recovery = None;
     if install.recover {
-        let prepared = recovery.insert(Box::pin(super::recover::prepare(&mut installer)).await?);
+        let prepared =
+            recovery.insert(Box::pin(super::recover::prepare(&mut installer, key.is_given)).await?);
         install.restore = Some(prepared.snapshot.clone());
     }
     let data_dir = args.member.data_dir;
@@ -100,12 +104,16 @@ pub async fn run(
             install.restore.as_deref(),
             &install.restore_flags,
             recovery.as_ref(),
+            &key,
         ))
         .await?;
     }
     let mut args = server_args(&installer)?;
     let installed = InstalledServer::open(&mut args)?
         .context("the settings do not describe an installed server")?;
+    if let Some(text) = key.announce(installed.cluster_keys().as_ref(), has_store)? {
+        print_for_operator(&installer, &text);
+    }
     let cas = installed.cas();
     ensure!(
         !(args.machine.witness && cas.encrypted_from.is_some() && cas.has_keys()),
@@ -146,6 +154,7 @@ pub async fn run(
     {
         print_join_commands(&installer, &args, &installed)?;
     }
+    remind_to_confirm(installed.cluster_keys().as_ref());
     Ok(())
 }
 
@@ -218,6 +227,7 @@ async fn bootstrap(
     snapshot: Option<&Path>,
     restore_flags: &RestoreArgs,
     recovery: Option<&Recovery>,
+    key: &OperatorKey,
 ) -> Result<()> {
     let args = server_args(installer)?;
     address::validate_name(&args.member.name)?;
@@ -232,7 +242,7 @@ async fn bootstrap(
     if let Some(snapshot) = snapshot {
         create_private_dir(data_dir)?;
         let download = data_dir.join(DOWNLOAD_FILE);
-        let prepared = Restore::prepare(installer, snapshot, restore_flags, download);
+        let prepared = Restore::prepare(installer, snapshot, restore_flags, key, download);
         source = Some(Box::pin(prepared).await?);
     }
     let restored = source.as_ref().map(Restore::network).transpose()?.flatten();
@@ -261,14 +271,15 @@ async fn bootstrap(
         dir.join(CaKind::Node.key_file()).display().to_string(),
     );
     let witness_keys = WitnessKeys::generate()?;
-    let (cas, witness_certificates) = match installer.join.clone() {
+    let ((cas, cluster_keys), witness_certificates) = match installer.join.clone() {
         Some(url) => join_cluster(installer, &args, url, peer, replace, &witness_keys).await?,
         None => (
-            create_cluster(installer, &args, peer, source, recovery).await?,
+            create_cluster(installer, &args, peer, source, recovery, key).await?,
             None,
         ),
     };
     cas.write(&dir)?;
+    KeyFile::reset(&dir, cluster_keys)?;
     if let Some(predecessor) = &cas.predecessor {
         restore::inherit_settings(installer, predecessor)?;
     }
@@ -300,7 +311,7 @@ async fn join_cluster(
     peer: SocketAddr,
     replace: bool,
     witness_keys: &WitnessKeys,
-) -> Result<(CaSet, Option<WitnessCertificates>)> {
+) -> Result<((CaSet, Option<KeySet>), Option<WitnessCertificates>)> {
     let token = installer
         .token
         .as_ref()
@@ -333,7 +344,9 @@ async fn join_cluster(
     installer.set("initial-cluster-token", response.cluster_token);
     installer.set("initial-cluster-state", "existing");
     let cas = CaSet::from_json(response.authorities.as_bytes())?;
-    Ok((cas, response.certificates))
+    let cluster_keys = Some(response.cluster_keys).filter(|json| !json.is_empty());
+    let cluster_keys = cluster_keys.map(|json| serde_json::from_str(&json));
+    Ok(((cas, cluster_keys.transpose()?), response.certificates))
 }
 
 async fn create_cluster(
@@ -342,7 +355,8 @@ async fn create_cluster(
     peer: SocketAddr,
     source: Option<Restore>,
     recovery: Option<&Recovery>,
-) -> Result<CaSet> {
+    key: &OperatorKey,
+) -> Result<(CaSet, Option<KeySet>)> {
     ensure!(
         !args.machine.witness,
         "a witness cannot create a cluster: specify an existing server with --join"
@@ -363,7 +377,7 @@ async fn create_cluster(
     create_private_dir(data_dir)?;
     match source {
         Some(source) => source.write(args, peer_url, cluster_token).await,
-        None => CaSet::generate(),
+        None => Ok((CaSet::generate()?, Some(key.new_cluster_key()?))),
     }
 }
 
@@ -497,13 +511,17 @@ fn print_join_commands(
         "On this machine: export KUBECONFIG={}",
         installer.file.path.with_file_name("kubeconfig").display()
     ));
+    print_for_operator(installer, &lines.join("\n"));
+    Ok(())
+}
+
+fn print_for_operator(installer: &Installer<ServerArgs>, text: &str) {
     // With `--no-service`, stdout must contain only the unit.
     if installer.args.no_service {
-        eprintln!("{}", lines.join("\n"))
+        eprintln!("{text}")
     } else {
-        println!("{}", lines.join("\n"))
+        println!("{text}")
     }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ async fn sync_cas(records: &Records, installed: &InstalledServer) -> Result<bool
     let Some(newer) = stored.filter(|stored| progress(&stored.value) > progress(&local)) else {
         let is_due = match local.encrypted_from {
             Some(_) => local.has_keys() && ca_store::lacks_keys(records, installed).await?,
-            None => installed.encrypts_ca_keys,
+            None => installed.encrypts_ca_keys(),
         };
         if is_due {
             ca_store::publish(records, installed).await?;

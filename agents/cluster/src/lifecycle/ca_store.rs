@@ -1,8 +1,8 @@
 //! Reads and writes the cluster's CAs in the store.
 //!
-//! [`CAS_KEY`] holds them with their private keys, until a server with `--encrypt-ca-keys` has
-//! started. From then on it holds only the certificates, and [`CaKeyCipher::KEY`] holds everything,
-//! encrypted like a Secret. A witness has no key for that.
+//! [`CAS_KEY`] holds them with their private keys, until the cluster has a cluster key or a server
+//! with `--encrypt-ca-keys`. From then on it holds only the certificates, and [`CaKeyCipher::KEY`]
+//! holds everything, encrypted like a Secret. A witness has no key for that.
 
 use anyhow::{Context as _, Result};
 use kontiki_apiserver::CaKeyCipher;
@@ -68,7 +68,7 @@ pub(super) async fn publish(records: &Records, installed: &InstalledServer) -> R
         Some(exposed) => exposed.step.end_of_next_rotation(),
         None => cas.step,
     };
-    let requested = installed.encrypts_ca_keys.then_some(from_now);
+    let requested = installed.encrypts_ca_keys().then_some(from_now);
     cas.encrypted_from = already_from.or(cas.encrypted_from).or(requested);
     let is_encrypted = cas.encrypted_from.is_some();
     if is_encrypted && installed.api.is_none() || stored.iter().any(|stored| stored.step > cas.step)

@@ -62,7 +62,7 @@ pub async fn wait_for_format(store: &Arc<Service>, needed: u32) -> Result<()> {
     Ok(())
 }
 
-async fn raise_format(records: &Records, target: u32) -> Result<()> {
+pub(super) async fn raise_format(records: &Records, target: u32) -> Result<()> {
     // This linearizable read also brings the member list up to date.
     let stored = records.get::<u32>(FORMAT_KEY).await?;
     if stored.as_ref().is_none_or(|stored| stored.value < target) {

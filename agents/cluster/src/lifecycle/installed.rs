@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kontiki_apiserver::CaKeyCipher;
+use kontiki_base::format::{CLUSTER_KEY_FORMAT, INITIAL_FORMAT};
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::revocation::RevokedKeys;
 use kontiki_store::config::{PeerTls, Pem, StoreConfig};
 use tokio::sync::watch;
 
-use super::records::Records;
+use super::records::{KeyHolder, Records};
 use super::supersession::Supersession;
 use crate::client::network::load_saved;
 use crate::config::machine::MachineArgs;
@@ -24,6 +25,7 @@ use crate::host::files::{read_file, remove_if_exists, write_private};
 use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
 use crate::pki::ca::CaSet;
 use crate::pki::certificate::{Certificate, format_time, load_or_generate_key, unix_now};
+use crate::pki::cluster_key::{KeyFile, KeyRecord, KeySet};
 use crate::pki::leaf::{CertFiles, LeafCert};
 use crate::pki::profile::{MASTERS_GROUP, Subject, server_names};
 use crate::pki::rotation_step::RotationStep;
@@ -65,9 +67,11 @@ pub struct InstalledServer {
     /// The settings that the certificates are issued for until then.
     presumed_network: ClusterNetwork,
     /// Whether this server has `--encrypt-ca-keys`.
-    pub(super) encrypts_ca_keys: bool,
+    has_encrypt_ca_keys_flag: bool,
+    /// `None` on a witness.
+    key_file: Option<parking_lot::Mutex<KeyFile>>,
     /// Set once a server has loaded its encryption keys, and never on a witness.
-    pub ca_key_cipher: OnceLock<CaKeyCipher>,
+    pub(super) ca_key_cipher: OnceLock<CaKeyCipher>,
     /// The value of `Description::upgrade_turn`.
     pub(super) upgrade_turn: watch::Sender<bytes::Bytes>,
 }
@@ -157,6 +161,16 @@ fn advertise_ip(args: &ServerArgs, family: kontiki_machinery::cidr::IpFamily) ->
         .map_or_else(|| address::primary_ip(family), Ok)
 }
 
+fn open_key_file(dir: &std::path::Path, is_witness: bool) -> Result<Option<KeyFile>> {
+    if is_witness {
+        return Ok(None);
+    }
+    // The file is written with the first cluster key, so that a server starts on a full disk too.
+    KeyFile::read(dir)?
+        .map_or_else(|| KeyFile::new(None), Ok)
+        .map(Some)
+}
+
 impl InstalledServer {
     /// Renews certificates that are due, and fills in the TLS flags. Returns `None` for a server
     /// that gets its certificates from flags.
@@ -193,6 +207,7 @@ impl InstalledServer {
             .chain(args.machine.tls_san.clone())
             .collect();
         let url = |listen: SocketAddr| format!("https://{}", SocketAddr::new(ip, listen.port()));
+        let key_file = open_key_file(&dir, args.machine.witness)?;
         let installed = Self {
             key_ids: LeafCert::ALL
                 .iter()
@@ -221,7 +236,8 @@ impl InstalledServer {
             own_names,
             network: watch::Sender::default(),
             presumed_network,
-            encrypts_ca_keys: args.security.encrypt_ca_keys,
+            has_encrypt_ca_keys_flag: args.security.encrypt_ca_keys,
+            key_file: key_file.map(parking_lot::Mutex::new),
             ca_key_cipher: OnceLock::new(),
             upgrade_turn: watch::Sender::default(),
         };
@@ -243,6 +259,62 @@ impl InstalledServer {
 
     pub fn cas(&self) -> Arc<CaSet> {
         self.cas.borrow().clone()
+    }
+
+    /// Returns `None` on a witness, and if the cluster has no cluster key.
+    pub(crate) fn cluster_keys(&self) -> Option<KeySet> {
+        self.key_file.as_ref()?.lock().keys.clone()
+    }
+
+    /// Returns the data format that this server's cluster key needs.
+    pub fn required_format(&self) -> u32 {
+        let keys = self.cluster_keys();
+        keys.map_or(INITIAL_FORMAT, |_| CLUSTER_KEY_FORMAT)
+    }
+
+    pub(super) fn encrypts_ca_keys(&self) -> bool {
+        let active = self.cluster_keys().and_then(|keys| keys.state.active);
+        self.has_encrypt_ca_keys_flag || active.is_some()
+    }
+
+    pub(super) fn key_holder(&self) -> Option<KeyHolder> {
+        let KeyFile { identity, keys } = self.key_file.as_ref()?.lock().clone();
+        let state = keys.filter(KeySet::has_newest).map(|keys| keys.state);
+        Some(KeyHolder {
+            public_key: identity.public_key(),
+            active: state.as_ref().and_then(|state| state.active.clone()),
+            newest: state.map(|state| state.newest),
+        })
+    }
+
+    /// Gives the API server's `cipher` the cluster keys, now and whenever they change.
+    pub(super) fn set_cipher(&self, cipher: CaKeyCipher) {
+        let keys = self.cluster_keys().map(|keys| keys.for_encryption());
+        cipher.set_cluster_keys(&keys.unwrap_or_default());
+        self.ca_key_cipher.get_or_init(|| cipher);
+    }
+
+    /// Uses and saves what is new in `record`.
+    pub(super) fn adopt_cluster_keys(&self, record: &KeyRecord) -> Result<()> {
+        let Some(file) = &self.key_file else {
+            return Ok(());
+        };
+        let mut file = file.lock();
+        let keys = file.merged_with(record)?;
+        if file.keys.as_ref() == Some(&keys) {
+            return Ok(());
+        }
+        // A server that cannot save the keys must still not write plaintext.
+        if let Some(cipher) = self.ca_key_cipher.get() {
+            cipher.set_cluster_keys(&keys.for_encryption());
+        }
+        let next = KeyFile {
+            identity: file.identity.clone(),
+            keys: Some(keys),
+        };
+        next.write(&self.dir)?;
+        *file = next;
+        Ok(())
     }
 
     /// Returns the URLs of all API servers, this one first. Works without a leader.

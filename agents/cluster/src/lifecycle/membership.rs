@@ -186,6 +186,7 @@ pub async fn publish_record(
         step: *installed.active_step.borrow(),
         name: installed.name.clone(),
         keys: installed.key_ids.clone(),
+        cluster_key: installed.key_holder(),
     };
     records
         .put_if_changed(&server_key(records.0.raft_status().id), &record)
@@ -272,6 +273,7 @@ async fn register_installed(records: &Records, installed: &InstalledServer) -> R
             "updated this server's peer address in the membership"
         );
     }
+    super::key_store::publish(records, installed).await?;
     super::ca_store::publish(records, installed).await?;
     let epoch = installed.supersession.epoch.number;
     if epoch > 0 {

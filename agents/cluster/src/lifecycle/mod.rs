@@ -5,6 +5,8 @@
 //! - `records`: the machine records in the store.
 //! - `caller`: who has called a gRPC method.
 //! - `ca_store`: the CAs in the store, whose keys may be encrypted.
+//! - `key_store`: the cluster key in the store.
+//! - `cluster_key`: passes the cluster key to the servers, and changes it.
 //! - `witness_certs`: the certificates of a witness that has no CA keys.
 //! - `revocation`: revokes the keys of removed machines and logins.
 //! - `tokens`: revokes the join tokens that a removed login may still have.
@@ -21,8 +23,10 @@
 pub mod ca_rotation;
 mod ca_store;
 mod caller;
+pub mod cluster_key;
 pub mod data_format;
 pub mod installed;
+mod key_store;
 pub mod membership;
 pub mod network;
 pub mod policy_record;

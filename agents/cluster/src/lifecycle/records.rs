@@ -20,6 +20,8 @@ use crate::pki::rotation_step::RotationStep;
 
 /// Key of the cluster's CAs, including their private keys unless those are encrypted.
 pub(crate) const CAS_KEY: &str = "/kontiki/authorities";
+/// Key of the cluster key, which is sealed for the servers and for the recovery key.
+pub const CLUSTER_KEY_KEY: &str = "/kontiki/cluster-key";
 /// Key of the cluster's network settings. Clusters that were started with flags have it too.
 pub(crate) const NETWORK_KEY: &str = "/kontiki/network";
 /// Key of the number of the cluster's epoch, by which a restore knows what it must exceed.
@@ -63,6 +65,21 @@ pub struct ServerRecord {
     /// The IDs of the keys of its certificates.
     #[serde(default)]
     pub(super) keys: Vec<String>,
+    /// `None` for a witness, and in a record of an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) cluster_key: Option<KeyHolder>,
+}
+
+/// Which cluster keys a server has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct KeyHolder {
+    /// The public key to seal them for.
+    pub(super) public_key: String,
+    /// The ID of the newest key, if it has that.
+    pub(super) newest: Option<String>,
+    /// The ID of the key with which it encrypts.
+    pub(super) active: Option<String>,
 }
 
 /// The revocation of a removed machine's or login's key.

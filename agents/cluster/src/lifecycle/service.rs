@@ -25,7 +25,7 @@ use super::records::{
 };
 use super::upgrade::{Sicknesses, find_sick_members};
 use super::witness_certs::VerifiedRequest;
-use super::{ca_rotation, revocation, tokens};
+use super::{ca_rotation, cluster_key, revocation, tokens};
 use crate::config::machine::MAX_LIFETIME_SECS;
 use crate::config::policy::Policy;
 use crate::config::settings;
@@ -169,13 +169,14 @@ impl MachinesService {
 
     /// Returns the CAs as a joining member may have them. `format` is the newest that it reads.
     async fn cas_for_joining(&self, format: u32, is_witness: bool) -> Result<CaSet, Status> {
+        cluster_key::for_joining(&self.installed, format, is_witness)?;
         let stored = self.records.get::<CaSet>(CAS_KEY).await;
         let stored = stored
             .map_err(unavailable)?
             .and_then(|stored| stored.value.encrypted_from);
         let cas = self.installed.cas();
         let Some(encrypted_from) = cas.encrypted_from else {
-            return if stored.is_some() || self.installed.encrypts_ca_keys {
+            return if stored.is_some() || self.installed.encrypts_ca_keys() {
                 Err(Status::unavailable("the CA keys are just being encrypted"))
             } else {
                 Ok(CaSet::clone(&cas))
@@ -192,7 +193,7 @@ impl MachinesService {
              their --encryption-provider-config, and then run `kontiki ca rotate`"
         } else if cas.step < encrypted_from {
             "a witness would receive the CA keys with the store's log, which is older than \
-             --encrypt-ca-keys: run `kontiki ca rotate`, and create a new token"
+             their encryption: run `kontiki ca rotate`, and create a new token"
         } else {
             return Ok(cas.for_store());
         };
@@ -485,6 +486,7 @@ impl Machines for MachinesService {
         let peer: SocketAddr = peer.parse().map_err(invalid)?;
         let warnings = self.compare_settings(settings).await?;
         let cas = self.cas_for_joining(format, witness.is_some()).await?;
+        let is_witness = witness.is_some();
         let mut certificates = None;
         if let Some(witness) = witness.filter(|_| !cas.has_keys()) {
             self.ensure_clock_is_right()?;
@@ -501,6 +503,7 @@ impl Machines for MachinesService {
         Ok(Response::new(pb::JoinResponse {
             authorities: cas.to_json().map_err(internal)?,
             certificates,
+            cluster_keys: cluster_key::for_joining(&self.installed, format, is_witness)?,
             members: started
                 .flat_map(|member| {
                     member
@@ -731,6 +734,20 @@ impl Machines for MachinesService {
         let id = self.resolve_token_id(&text).await?;
         audit_name(&id.to_string());
         self.revoke_token_id(id).await?;
+        Ok(Response::new(Nothing {}))
+    }
+
+    async fn get_cluster_key(&self, request: Request<Nothing>) -> RpcResult<pb::ClusterKeyStatus> {
+        require_admin(request)?;
+        let status = cluster_key::status(&self.records, &self.installed).await?;
+        Ok(Response::new(status))
+    }
+
+    async fn change_cluster_key(
+        &self,
+        request: Request<pb::ClusterKeyChange>,
+    ) -> RpcResult<Nothing> {
+        cluster_key::change(&self.records, &self.installed, require_admin(request)?).await?;
         Ok(Response::new(Nothing {}))
     }
 

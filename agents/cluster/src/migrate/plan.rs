@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use kontiki_apiserver::ObjectImporter;
+use kontiki_apiserver::{ClusterKeys, ObjectImporter};
 use kontiki_base::format;
 use kontiki_control::plural::counted;
 use kontiki_registry::admission::node_port::NodePortRange;
@@ -48,11 +48,12 @@ impl Migration {
         prefix: &Path,
         args: &ServerArgs,
         given: Settings,
+        cluster_keys: &ClusterKeys,
     ) -> Result<Self> {
         let pki = OldPki::read(pki_dir, prefix)?;
         let encryption_config = args.security.encryption_provider_config.clone();
-        let is_encrypted = encryption_config.is_some();
         let importer = ObjectImporter::open(encryption_config)?;
+        importer.set_cluster_keys(cluster_keys);
         let mut objects = Objects::convert(&importer, entries).await?;
         for public_key in &pki.token_keys {
             let (key, value) = importer
@@ -61,10 +62,8 @@ impl Migration {
                 .with_context(|| format!("cannot import the keys in {}", pki.dir.display()))?;
             objects.add(key, value);
         }
-        if is_encrypted {
-            let version = format::ENCRYPTION_FORMAT.to_string();
-            objects.add(format::FORMAT_KEY.into(), version.into());
-        }
+        let version = format::CLUSTER_KEY_FORMAT.to_string();
+        objects.add(format::FORMAT_KEY.into(), version.into());
         Ok(Self {
             found: objects.sources.settings(),
             pki,

@@ -6,6 +6,8 @@
 //! - `ca`: the four CAs of an installed cluster, their rotation, and certificate signing.
 //! - `foreign_key`, `key_files`: private keys in the formats of kubeadm and k3s.
 //! - `ca_pin`: verifies a server by the hash of its CA certificate.
+//! - `sealing`, `recovery_key`: public-key encryption, and the private key that the operator keeps.
+//! - `cluster_key`: the key that encrypts the secrets in the store.
 //! - `token`: join tokens.
 //! - `epoch`: tells a recovered or restored cluster from the one that it supersedes.
 //! - `leaf`: the files of a machine's leaf certificates.
@@ -14,11 +16,14 @@
 pub mod ca;
 pub(crate) mod ca_pin;
 pub mod certificate;
+pub(crate) mod cluster_key;
 pub(crate) mod epoch;
 pub(crate) mod foreign_key;
 pub(crate) mod key_files;
 pub mod leaf;
 pub mod local_ca;
 pub mod profile;
+pub mod recovery_key;
 pub mod rotation_step;
+pub(crate) mod sealing;
 pub mod token;

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use kontiki_base::kv::{KeyValue, KvError, PutReq};
 
+use super::cluster_keys::ClusterKeys;
 use super::keyring::Keyring;
 
 /// Encrypts and decrypts the value of [`Self::KEY`]. Key rotation rewrites it like any object.
@@ -25,6 +26,16 @@ impl CaKeyCipher {
         Keyring::open(encryption_config)
             .map(|keyring| Self(Arc::new(keyring)))
             .map_err(|error| KvError::Internal(error.to_string()))
+    }
+
+    /// Replaces the cluster keys, for objects too. A server must first call this before it starts.
+    pub fn set_cluster_keys(&self, keys: &ClusterKeys) {
+        self.0.set_cluster_keys(keys);
+    }
+
+    /// Returns whether every stored value is known to be encrypted with its current key.
+    pub fn is_settled(&self) -> bool {
+        self.0.is_settled()
     }
 
     /// From now on, keeps the current providers if the file changes to ones that write plaintext.
@@ -67,6 +78,34 @@ mod tests {
     use super::*;
 
     const KEY: &str = "{aesgcm: {keys: [{name: one, secret: MDEyMzQ1Njc4OWFiY2RlZg==}]}}";
+
+    #[tokio::test]
+    async fn cluster_key_encrypts_the_secrets_that_the_file_leaves_in_plaintext() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let write = |providers: &str| {
+            let header = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration";
+            let resources = format!("[{{resources: [secrets], providers: [{providers}]}}]");
+            std::fs::write(&file, format!("{header}\nresources: {resources}")).unwrap();
+        };
+        write(KEY);
+        let cipher = CaKeyCipher::open(Some(file.path().into())).unwrap();
+        let mut keys = ClusterKeys {
+            secrets: vec![[1; 32]],
+            active: Some(ClusterKeys::id(&[1; 32])),
+        };
+        cipher.set_cluster_keys(&keys);
+        let encrypt = async || cipher.encrypt("key".into()).await;
+        assert!(encrypt().await.unwrap().starts_with(b"k8s:enc:aesgcm:"));
+        write(&format!("{{identity: {{}}}}, {KEY}"));
+        cipher.0.reload().await.unwrap();
+        let encrypted = encrypt().await.unwrap();
+        assert!(ClusterKeys::have_encrypted(&encrypted));
+
+        keys.active = Some("absent".into());
+        cipher.set_cluster_keys(&keys);
+        encrypt().await.unwrap_err();
+        assert_eq!(cipher.decrypt(encrypted).await.unwrap(), "key");
+    }
 
     #[tokio::test]
     async fn ca_keys_are_never_written_in_plaintext() {

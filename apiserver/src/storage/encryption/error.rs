@@ -22,6 +22,8 @@ pub(super) enum EncryptionError {
     WrongKey,
     #[error("this server's --encryption-provider-config has no such key")]
     UnknownKey,
+    #[error("this server has not received that cluster key from the other servers")]
+    MissingClusterKey,
     #[error("the value is encrypted with {provider:.100}: {cause}")]
     Undecryptable { provider: String, cause: Box<Self> },
 }

@@ -12,6 +12,7 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
+use super::cluster_keys::ClusterKeys;
 use super::error::EncryptionError;
 use super::providers::{KeyNames, Providers, is_encrypted};
 use crate::error::ConfigError;
@@ -27,6 +28,8 @@ pub(crate) struct Keyring {
     /// The file contents that the providers were built from. The lock is held during a reload.
     config_text: tokio::sync::Mutex<String>,
     providers: RwLock<Arc<Providers>>,
+    /// The server is installed, so it has a cluster key or can get one while it runs.
+    accepts_cluster_keys: AtomicBool,
     /// Some value may not be encrypted with its current write key.
     pub(super) needs_rewrite: AtomicBool,
     /// The server could not restart with a file that leaves the CA keys in plaintext.
@@ -53,6 +56,7 @@ impl Keyring {
             config_text: text.into(),
             file: file.map(ReloadedFile::new),
             kms_health: DependencyHealth::default(),
+            accepts_cluster_keys: false.into(),
             needs_rewrite: true.into(),
             must_encrypt_ca_keys: false.into(),
             settled: Gauge::default(),
@@ -60,7 +64,21 @@ impl Keyring {
     }
 
     pub(super) fn is_enabled(&self) -> bool {
-        self.file.is_some()
+        self.file.is_some() || self.accepts_cluster_keys.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_cluster_keys(&self, keys: &ClusterKeys) {
+        self.accepts_cluster_keys.store(true, Ordering::SeqCst);
+        let mut providers = self.providers.write();
+        *providers = Arc::new(providers.with_cluster_keys(keys));
+        self.needs_rewrite.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns whether every stored value is known to use its current write key.
+    pub(super) fn is_settled(&self) -> bool {
+        // A file that cannot be loaded may name another write key.
+        let is_stale = self.file.as_ref().and_then(ReloadedFile::problem).is_some();
+        !is_stale && !self.needs_rewrite.load(Ordering::SeqCst) && self.settled.get() == 1
     }
 
     pub(super) fn providers(&self) -> Arc<Providers> {
@@ -90,7 +108,10 @@ impl Keyring {
                 return Err(ConfigError::within(file.path.display(), CA_KEYS_NEED_A_KEY).into());
             }
             providers.refresh().await?;
-            *self.providers.write() = providers;
+            {
+                let mut current = self.providers.write();
+                *current = Arc::new(providers.with_cluster_keys_of(&current));
+            }
             *current_text = text;
             self.needs_rewrite.store(true, Ordering::SeqCst);
             tracing::info!(file = %file.path.display(), "reloaded the encryption configuration");
@@ -158,13 +179,7 @@ impl Keyring {
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         if self.is_enabled() {
-            // A file that cannot be loaded may name another write key.
-            let is_stale = self.file.as_ref().and_then(ReloadedFile::problem).is_some();
-            let settled = if is_stale || self.needs_rewrite.load(Ordering::SeqCst) {
-                0
-            } else {
-                self.settled.get()
-            };
+            let settled = i64::from(self.is_settled());
             let help = "1 if every stored object is encrypted with this server's current write key";
             registry.register("kontiki_encryption_settled", help, ConstGauge::new(settled));
         }

@@ -2,9 +2,10 @@
 //!
 //! A resource is written with the first provider of the first entry that lists it. Any provider in
 //! the file can decrypt. As in kube-apiserver, an encrypted value starts with the type and name of
-//! its provider.
+//! its provider. The cluster key takes over where the file would leave a secret in plaintext.
 
 use super::cbc::CbcKey;
+use super::cluster_keys::{self, COVERED_PREFIXES, ClusterKeys};
 use super::error::EncryptionError;
 use super::kms::KmsProvider;
 use super::{gcm, secretbox};
@@ -20,9 +21,9 @@ use ring::aead::AES_128_GCM;
 use ring::aead::AES_256_GCM;
 use ring::aead::LessSafeKey;
 use ring::aead::UnboundKey;
-use ring::hmac;
 use serde::Deserialize;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// The prefix of every encrypted value.
 const ENCRYPTED_PREFIX: &str = "k8s:enc:";
@@ -75,9 +76,11 @@ struct KeyConfiguration {
 enum Cipher {
     Local(LocalKey),
     Kms(Box<KmsProvider>),
+    /// A cluster key that this server does not have.
+    Missing,
 }
 
-/// A key that the configuration file contains.
+/// A key that the configuration file contains, or a cluster key.
 enum LocalKey {
     AesGcm(Box<LessSafeKey>),
     AesCbc(CbcKey),
@@ -134,7 +137,40 @@ struct ProviderGroup {
 }
 
 #[derive(Default)]
-pub(super) struct Providers(Vec<ProviderGroup>);
+struct ClusterProviders {
+    write: Option<Provider>,
+    read: Vec<Provider>,
+}
+
+impl ClusterProviders {
+    fn new(keys: &ClusterKeys) -> Self {
+        let provider = |id: &str, secret: Option<&[u8; 32]>| {
+            let key = secret.and_then(|secret| UnboundKey::new(&AES_256_GCM, secret).ok());
+            Provider {
+                value_prefix: format!("{}{id}:", cluster_keys::VALUE_PREFIX),
+                fingerprint: String::new(),
+                cipher: key.map_or(Cipher::Missing, |key| {
+                    Cipher::Local(LocalKey::AesGcm(Box::new(LessSafeKey::new(key))))
+                }),
+            }
+        };
+        let secrets = || keys.secrets.iter().map(|key| (ClusterKeys::id(key), key));
+        Self {
+            write: keys.active.as_ref().map(|active| {
+                let secret = secrets().find(|(id, _)| id == active);
+                provider(active, secret.map(|(_, secret)| secret))
+            }),
+            read: Vec::from_iter(secrets().map(|(id, secret)| provider(&id, Some(secret)))),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Providers {
+    /// The entries of the configuration file.
+    groups: Arc<[ProviderGroup]>,
+    cluster: Arc<ClusterProviders>,
+}
 
 /// The names of a server's encryption keys, for comparison with other servers.
 #[derive(Clone, Debug, Default)]
@@ -168,11 +204,29 @@ impl Providers {
             build_group(&registry, entry)
                 .map_err(|error| ConfigError::within(format!("resources[{index}]"), error))
         });
-        groups.collect::<Result<_, _>>().map(Self)
+        Ok(Self {
+            groups: groups.collect::<Result<_, _>>()?,
+            cluster: Arc::default(),
+        })
+    }
+
+    /// Returns the file's providers from `self`, and the cluster keys from `other`.
+    pub(super) fn with_cluster_keys_of(&self, other: &Self) -> Self {
+        Self {
+            groups: self.groups.clone(),
+            cluster: other.cluster.clone(),
+        }
+    }
+
+    pub(super) fn with_cluster_keys(&self, keys: &ClusterKeys) -> Self {
+        Self {
+            groups: self.groups.clone(),
+            cluster: Arc::new(ClusterProviders::new(keys)),
+        }
     }
 
     pub(super) fn key_names(&self) -> KeyNames {
-        let groups = || self.0.iter().map(|group| &group.providers);
+        let groups = || self.groups.iter().map(|group| &group.providers);
         let first = groups().filter_map(|providers| providers.first()?.as_ref());
         KeyNames {
             write: first.map(Provider::key_name).collect(),
@@ -186,7 +240,15 @@ impl Providers {
 
     fn write_provider(&self, key: &[u8]) -> Option<&Provider> {
         let key = encryption_key_of(key);
-        self.0
+        let is_covered = |prefix: &&str| key.starts_with(prefix.as_bytes());
+        self.configured_write_provider(key).or_else(|| {
+            let cluster_key = self.cluster.write.as_ref();
+            cluster_key.filter(|_| COVERED_PREFIXES.iter().any(is_covered))
+        })
+    }
+
+    fn configured_write_provider(&self, key: &[u8]) -> Option<&Provider> {
+        self.groups
             .iter()
             .find(|group| {
                 group
@@ -206,7 +268,7 @@ impl Providers {
     /// Queries the KMS plugins that are used for writes. Returns whether any of them has a new key.
     pub(super) async fn refresh(&self) -> Result<bool, EncryptionError> {
         let mut changed = false;
-        for group in &self.0 {
+        for group in self.groups.iter() {
             if let Some(Some(Provider {
                 cipher: Cipher::Kms(kms),
                 ..
@@ -235,6 +297,7 @@ impl Providers {
         let ciphertext = match cipher {
             Cipher::Local(secret) => secret.encrypt(key, plaintext)?,
             Cipher::Kms(kms) => Box::pin(kms.encrypt(key, plaintext)).await?,
+            Cipher::Missing => return Err(EncryptionError::MissingClusterKey),
         };
         Ok([value_prefix.as_bytes(), &ciphertext].concat().into())
     }
@@ -245,20 +308,26 @@ impl Providers {
         key: &[u8],
         value: &Bytes,
     ) -> Result<Bytes, EncryptionError> {
-        let mut cause = EncryptionError::UnknownKey;
-        for group in &self.0 {
-            for provider in group.providers.iter().flatten() {
-                let decrypted = match (provider.strip_value_prefix(value), &provider.cipher) {
-                    (None, _) => continue,
-                    (Some(ciphertext), Cipher::Local(secret)) => secret.decrypt(key, &ciphertext),
-                    (Some(ciphertext), Cipher::Kms(kms)) => {
-                        Box::pin(kms.decrypt_value(key, ciphertext)).await
-                    }
-                };
-                match decrypted {
-                    Ok(plaintext) => return Ok(plaintext.into()),
-                    Err(error) => cause = error,
+        let mut cause = if ClusterKeys::have_encrypted(value) {
+            EncryptionError::MissingClusterKey
+        } else {
+            EncryptionError::UnknownKey
+        };
+        let mut candidates = Vec::from_iter(&self.cluster.read);
+        for group in self.groups.iter() {
+            candidates.extend(group.providers.iter().flatten());
+        }
+        for provider in candidates {
+            let decrypted = match (provider.strip_value_prefix(value), &provider.cipher) {
+                (None, _) | (_, Cipher::Missing) => continue,
+                (Some(ciphertext), Cipher::Local(secret)) => secret.decrypt(key, &ciphertext),
+                (Some(ciphertext), Cipher::Kms(kms)) => {
+                    Box::pin(kms.decrypt_value(key, ciphertext)).await
                 }
+            };
+            match decrypted {
+                Ok(plaintext) => return Ok(plaintext.into()),
+                Err(error) => cause = error,
             }
         }
         let provider_name: Vec<_> = value
@@ -284,6 +353,7 @@ impl Providers {
                 // The prefix is not enough: two entries may have different keys with the same name.
                 Cipher::Local(secret) => secret.decrypt(key, &ciphertext).is_ok(),
                 Cipher::Kms(kms) => kms.is_current(ciphertext),
+                Cipher::Missing => false,
             })
     }
 }
@@ -394,18 +464,11 @@ fn local_providers(
             ))
         })?;
         Ok(Some(Provider {
-            fingerprint: fingerprint(&secret),
+            fingerprint: ClusterKeys::id(&secret),
             ..build_provider(&format!("{kind}:v1"), name, Cipher::Local(key))?
         }))
     };
     keys.iter().map(provider).collect()
-}
-
-fn fingerprint(secret: &[u8]) -> String {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
-    let tag = hmac::sign(&key, b"kontiki key fingerprint");
-    let bytes = tag.as_ref().iter().take(4);
-    bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the storage key prefixes for a resource pattern such as `secrets`,

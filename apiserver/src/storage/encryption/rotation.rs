@@ -12,6 +12,7 @@ use kontiki_base::KeyRange;
 use kontiki_base::env::Env;
 use kontiki_base::kv::{Compare, KeyValue, Kv as _, KvError, Op, PutReq, RangeReq, Txn};
 
+use super::cluster_keys::COVERED_PREFIXES;
 use super::store::EncryptedStore;
 use crate::storage::cache::{FIRST_PAGE_OBJECTS, key_after, next_page_limit};
 use crate::storage::keys::{HISTORY_DATA_PREFIX, REGISTRY_PREFIX};
@@ -26,12 +27,15 @@ const MAX_CONCURRENT_REWRITES: usize = 16;
 /// Runs key rotation until the server stops.
 pub(crate) async fn run(store: Arc<EncryptedStore>, env: Arc<dyn Env>) {
     let keyring = &store.keyring;
-    let Some(file) = &keyring.file else {
+    if !keyring.is_enabled() {
         return;
-    };
+    }
     let mut failed = false;
     for tick in (0..TICKS_PER_REFRESH).cycle() {
-        let reloaded = file.health.observe(&*env, keyring.reload()).await;
+        let reloaded = match &keyring.file {
+            Some(file) => file.health.observe(&*env, keyring.reload()).await,
+            None => Ok(()),
+        };
         if tick == 0 {
             let providers = keyring.providers();
             let refreshed = keyring.kms_health.observe(&*env, providers.refresh()).await;
@@ -75,9 +79,16 @@ pub(crate) async fn run(store: Arc<EncryptedStore>, env: Arc<dyn Env>) {
 /// Scans all values and, on the leader, rewrites those that use an old key. Returns whether all
 /// values now use their current key. A value that cannot be decrypted does not block the others.
 async fn rewrite_stale_values(store: &EncryptedStore) -> Result<bool, KvError> {
-    let objects = rewrite_prefix(store, REGISTRY_PREFIX).await;
-    let history = rewrite_prefix(store, HISTORY_DATA_PREFIX).await;
-    Ok(objects? & history?)
+    let objects: &[&str] = match store.keyring.file {
+        Some(_) => &[REGISTRY_PREFIX],
+        None => &COVERED_PREFIXES,
+    };
+    let mut outcome = Ok(true);
+    for prefix in [objects, &[HISTORY_DATA_PREFIX]].concat() {
+        let rewritten = rewrite_prefix(store, prefix).await;
+        outcome = outcome.and_then(|so_far| Ok(so_far & rewritten?));
+    }
+    outcome
 }
 
 async fn rewrite_prefix(store: &EncryptedStore, prefix: &'static str) -> Result<bool, KvError> {

@@ -16,6 +16,7 @@ use kontiki_base::{BoxFuture, LeaseId, Revision, Term};
 
 use super::keyring::Keyring;
 use super::providers::is_encrypted;
+use crate::storage::keys::CA_KEYS_KEY;
 
 pub(crate) struct EncryptedStore {
     pub(crate) inner: Arc<dyn Kv>,
@@ -47,10 +48,18 @@ fn collect_values(response: &mut TxnRes) -> Vec<&mut KeyValue> {
     found
 }
 
+/// Leaves the CA keys encrypted. They are no object, and only scans of all objects come across them.
+async fn decrypt_object(keyring: &Keyring, kv: &mut KeyValue) -> Result<(), KvError> {
+    if kv.key == CA_KEYS_KEY {
+        return Ok(());
+    }
+    keyring.decrypt(kv).await
+}
+
 impl EncryptedStore {
     async fn decrypt_range(&self, mut response: RangeRes) -> Result<RangeRes, KvError> {
         for kv in &mut response.kvs {
-            self.keyring.decrypt(kv).await?;
+            decrypt_object(&self.keyring, kv).await?;
         }
         Ok(response)
     }
@@ -143,7 +152,7 @@ async fn decrypt_events(
     let mut events = events.to_vec();
     for Event { kv, prev, .. } in &mut events {
         for kv in prev.iter_mut().chain([kv]) {
-            if let Err(error) = keyring.decrypt(kv).await {
+            if let Err(error) = decrypt_object(keyring, kv).await {
                 tracing::warn!(%error, "cannot decrypt a watch event; terminating the watch");
                 return Err(KvError::Compacted { compact: revision });
             }

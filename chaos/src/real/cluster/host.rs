@@ -18,6 +18,9 @@ use crate::real::system::native;
 use crate::real::system::native::ClockPage;
 use crate::real::system::run_scope::{RUN_ID_ENV_VAR, RunScope};
 
+/// A key that `install` is given needs no confirmation, which backups would wait for.
+const RECOVERY_KEY: &str =
+    "kontiki-recovery-111111111111111111111111111111111111111111111111111111111111111102d4";
 /// The usual delay before a process that exited unexpectedly is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(300);
 
@@ -204,8 +207,22 @@ impl Host {
     /// # Errors
     /// Fails if the command fails. The error includes its standard error.
     pub(crate) async fn run(&self, arguments: &[String]) -> Result<String> {
-        let line = self.command_line(arguments);
+        self.run_line(self.command_line(arguments), arguments).await
+    }
+
+    /// Like [`Self::run`], with the earlier binary if there is one.
+    pub(crate) async fn run_earliest(&self, arguments: &[String]) -> Result<String> {
+        let mut line = self.command_line(arguments);
+        if let Some((binary, earlier)) = &self.alternate_binary {
+            let words = line.iter_mut().filter(|word| *word == binary);
+            words.for_each(|word| word.clone_from(earlier));
+        }
+        self.run_line(line, arguments).await
+    }
+
+    async fn run_line(&self, line: Vec<String>, arguments: &[String]) -> Result<String> {
         let mut command = Command::new(&line[0]);
+        command.env("KONTIKI_RECOVERY_KEY", RECOVERY_KEY);
         command.args(&line[1..]).envs(self.env_vars.iter().cloned());
         let output = command
             .stdin(Stdio::null())

@@ -49,22 +49,19 @@ pub(crate) async fn install(
     servers: &[&Host],
 ) -> Result<Vec<String>> {
     write_env_file(host, role)?;
-    let run = async |line: &str| {
+    let arguments = |line: &str| {
         let host_flags = [
             "--no-service".to_owned(),
             flag("prefix", host.root.display()),
         ];
-        host.run(
-            &split_args(line)
-                .skip(1)
-                .chain(host_flags)
-                .chain(flags.iter().cloned())
-                .collect::<Vec<_>>(),
-        )
-        .await
+        let words = split_args(line).skip(1).chain(host_flags);
+        words.chain(flags.iter().cloned()).collect::<Vec<_>>()
     };
+    let run = async |line: &str| host.run(&arguments(line)).await;
     if servers.is_empty() {
-        run("kontiki server install").await?;
+        // An earlier binary cannot read the data of a cluster that a later one has created.
+        host.run_earliest(&arguments("kontiki server install"))
+            .await?;
     } else {
         // Create a new token for each attempt, because a CA rotation or a clock jump invalidates
         // the previous one.

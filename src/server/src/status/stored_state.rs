@@ -1,10 +1,10 @@
-//! Problems with what the store holds: objects that cannot be read, and nodes whose records a
-//! restore has lost.
+//! Problems with what the store holds: objects that cannot be read, nodes whose records a
+//! restore has lost, and a cluster key that is missing or not confirmed.
 
 use std::sync::Arc;
 
 use kontiki_agents::Caches;
-use kontiki_cluster::lifecycle::records;
+use kontiki_cluster::lifecycle::{cluster_key, records};
 use kontiki_control::cluster_state::ObjectId;
 use kontiki_control::meta;
 use kontiki_registry::resource_table::Registry;
@@ -20,6 +20,7 @@ pub(super) async fn problems(store: &Arc<Service>, caches: &Caches) -> Vec<Probl
     let mut problems = undecodable_objects(caches);
     match records::enrolled_nodes(store).await {
         Ok(Some(enrolled)) => {
+            problems.extend(cluster_key_problem(store).await);
             let state = caches.state();
             let agents = state.nodes.all().filter(|node| meta::runs_agent(node));
             let names = agents.map(|node| meta::name(&node.metadata));
@@ -38,6 +39,18 @@ pub(super) async fn problems(store: &Arc<Service>, caches: &Caches) -> Vec<Probl
         }),
     }
     problems
+}
+
+async fn cluster_key_problem(store: &Arc<Service>) -> Option<Problem> {
+    match cluster_key::problem(store).await {
+        Ok(problem) => problem.map(|it| Problem::new("", it.cause, it.description, it.remedy)),
+        Err(error) => Some(Problem::new(
+            "",
+            STORED_DATA,
+            format!("cannot read the record of the cluster key: {error}"),
+            "check this server's log",
+        )),
+    }
 }
 
 fn unknown_node(name: &str) -> Problem {
