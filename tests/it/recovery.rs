@@ -194,6 +194,63 @@ fn cluster_is_restored_to_the_second_before_a_mistake() {
 }
 
 #[test]
+fn restore_does_not_bring_back_access_that_was_revoked_later() {
+    if !have("kubectl") {
+        return;
+    }
+    let [mut c1, mut w1, laptop, mut restored] = [("c1", 1), ("w1", 2), ("laptop", 3), ("new", 4)]
+        .map(|(name, n)| Machine::new(name, &format!("127.25.84.{n}")));
+    let printed = c1.install("kontiki server install --backup-to backups");
+    let [_, agent, login] = join_commands(&printed.expect_ok());
+    w1.install(&agent).expect_ok();
+    laptop.run(&format!("{login} --name jane")).expect_ok();
+    let before_removal = wait_until_shipped(&c1);
+    w1.kill();
+    for command in ["machine remove jane", "machine remove w1"] {
+        c1.run(&format!("kontiki {command}")).expect_ok();
+    }
+    let token = agent.split(' ').rfind(|word| !word.starts_with("--"));
+    c1.run(&format!("kontiki token revoke {}", token.unwrap()))
+        .expect_ok();
+    wait_until_shipped(&c1);
+    c1.run("cp -r backups before-rotation").expect_ok();
+    c1.run("kontiki ca rotate").expect_ok();
+    let rotated_key = c1.run("kontiki key rotate").expect_ok();
+    wait_until_shipped(&c1);
+    c1.kill();
+
+    let restore = |dir: &str| {
+        let backups = c1.file(dir);
+        format!("kontiki server install --restore {backups} --at {before_removal}")
+    };
+    restored.take_address_of(&c1);
+    restored.install(&restore("before-rotation")).expect_ok();
+    let machines = restored.run("kontiki machine list").expect_ok();
+    assert!(
+        !machines.contains("jane") && !machines.contains("w1"),
+        "{machines}"
+    );
+    assert_fails_with(
+        laptop.run("kubectl get namespaces"),
+        "You must be logged in",
+    );
+    assert_fails_with(w1.install(&agent), "the token was revoked");
+
+    // Keys that were retired stay so.
+    restored.kill();
+    restored.run("rm -r var etc").expect_ok();
+    restored.install(&restore("backups")).expect_ok();
+    let ca_key = format!("cat {SERVER_PKI}/ca.key");
+    assert_eq!(
+        restored.run(&ca_key).expect_ok(),
+        c1.run(&ca_key).expect_ok()
+    );
+    let keys = restored.run(&format!("cat {SERVER_PKI}/cluster-key.json"));
+    let id = rotated_key.split(' ').nth(3).unwrap();
+    assert!(keys.expect_ok().contains(&format!(r#""active":"{id}""#)));
+}
+
+#[test]
 fn second_restore_does_not_reuse_the_revisions_of_the_first() {
     if !have("kubectl") {
         return;

@@ -160,6 +160,17 @@ impl RestoreSource {
         })
     }
 
+    /// Builds the latest state of the backups at `location`, without a report.
+    pub(crate) async fn latest(location: &SnapshotLocation, download: PathBuf) -> Result<Self> {
+        let now = SystemEnv::new().now_wall();
+        let replayed = replay(location, RestorePoint::Latest, download, now, &|_| {});
+        let replayed = Box::pin(replayed).await?;
+        Ok(Self {
+            local_file: replayed.file,
+            highest_revision: replayed.highest_revision,
+        })
+    }
+
     pub(crate) fn value(&self, key: &str) -> Result<Option<bytes::Bytes>> {
         Ok(file::latest_value(
             &SnapshotFile::open(self.local_file.path())?,

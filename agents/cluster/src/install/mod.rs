@@ -7,6 +7,7 @@
 //! - `systemd`: the systemd unit.
 //! - `keys`: the cluster key and the recovery key of a new or restored cluster.
 //! - `restore`: reads a snapshot of Kontiki, kubeadm or k3s.
+//! - `later_backups`: finds a later state of the cluster that is restored.
 //! - `recover`: prepares the last surviving server to become a cluster of its own.
 //! - `server`, `server_host`: creates, joins or restores a cluster.
 //! - `agent`: finds a container runtime and obtains the node's certificate.
@@ -16,6 +17,7 @@ pub mod args;
 mod floating;
 mod installer;
 mod keys;
+mod later_backups;
 mod preflight;
 mod recover;
 mod restore;

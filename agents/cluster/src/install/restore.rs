@@ -11,6 +11,7 @@ use kontiki_store::snapshot::entries::Entries;
 use super::args::RestoreArgs;
 use super::installer::Installer;
 use super::keys::OperatorKey;
+use super::later_backups;
 use super::server_host::{self, PortCheck};
 use crate::backup::restore::RestoreSource;
 use crate::backup::s3::S3Args;
@@ -21,6 +22,7 @@ use crate::host::environment::{process_variables, read_env_file, server_env_file
 use crate::host::paths::{PKI_DIR, STORE_DIR};
 use crate::lifecycle::policy_record;
 use crate::lifecycle::records::{CAS_KEY, CLUSTER_KEY_KEY, EPOCH_KEY, NETWORK_KEY, POLICY_KEY};
+use crate::lifecycle::removals;
 use crate::migrate::{Migration, is_upstream_snapshot};
 use crate::pki::ca::{CaKind, CaSet, Predecessor};
 use crate::pki::certificate::random_bytes;
@@ -72,7 +74,9 @@ impl Restore {
         };
         let mut variables = read_env_file(&server_env_file(&installer.file.path))?;
         variables.extend(process_variables());
-        let location = S3Args::default().location_with(snapshot, variables)?;
+        let locate = |path: &Path| S3Args::default().location_with(path, variables.clone());
+        let location = locate(snapshot)?;
+        let later_download = download.with_added_extension("later");
         let source =
             RestoreSource::fetch(&location, flags.at, download, flags.skip_hash_check).await?;
         let stored_cas = source.value(CAS_KEY)?;
@@ -118,7 +122,11 @@ impl Restore {
             .contains(&Check::Encryption);
         let args = installer.service_args()?;
         let mut entries = source.entries()?;
-        let cluster_keys = match open_cluster_keys(&entries, key, &args) {
+        let own_backups = args.backups().map(|backups| locate(&backups.location));
+        let locations = later_backups::locations(location, flags.at, own_backups.transpose()?);
+        let revision = source.revision()?;
+        let later = later_backups::find(&locations, &entries, revision, &later_download).await;
+        let cluster_keys = match open_latest_cluster_keys(&entries, later.as_ref(), key, &args) {
             // A snapshot that is not from an installed cluster becomes a new one.
             Ok(None) if stored_cas.is_none() => Some(key.new_cluster_key()?),
             Ok(keys) => keys,
@@ -131,40 +139,19 @@ impl Restore {
         if !is_key_lost {
             check_decryptable(&entries, &importer).await?;
         }
-        let cas = if let Some(json) = stored_cas {
-            let stored =
-                CaSet::from_json(&json).context("cannot load the CAs from the snapshot")?;
-            match decrypt_cas(&entries, &stored, &importer).await {
-                Ok(cas) => {
-                    report(
-                        "the snapshot is from an installed cluster: its objects and CAs are kept",
-                    );
-                    // Replace the peer CA, so that members of the old cluster that come back are
-                    // rejected.
-                    cas.with_regenerated(CaKind::Peer)?
-                }
-                Err(error) if is_key_lost => {
-                    report(&format!(
-                        "cannot decrypt the CA keys ({error:#}): creating new CAs. Nodes and users \
-                         must join with new tokens"
-                    ));
-                    stored.with_all_regenerated()?
-                }
-                Err(error) => {
-                    return Err(error.context(
-                        "cannot decrypt the CA keys. To create new CAs, add \
-                         --ignore-preflight-errors encryption",
-                    ));
-                }
+        let (cas, outcome) = restore_cas(&entries, later.as_ref(), &importer, is_key_lost).await?;
+        report(&outcome);
+        let mut is_changed = is_key_lost && drop_lost_values(&mut entries, &importer).await;
+        if let Some(later) = &later {
+            let carried = removals::carry_over(&mut entries, revision, later)?;
+            is_changed |= carried.is_changed;
+            if !carried.names.is_empty() {
+                let names = carried.names.join(", ");
+                report(&format!(
+                    "removed after the backup, and still locked out: {names}"
+                ));
             }
-        } else {
-            report(
-                "the snapshot is not from an installed cluster: creating new CAs. Nodes and users \
-                 must join with new tokens",
-            );
-            CaSet::generate()?
-        };
-        let is_changed = is_key_lost && drop_lost_values(&mut entries, &importer).await;
+        }
         Ok(Self {
             source,
             cas,
@@ -230,6 +217,80 @@ fn open_cluster_keys(
     let pki_dir = args.member.data_dir.join(PKI_DIR);
     let record = key_record(entries)?;
     record.map(|it| key.open(&it, &pki_dir)).transpose()
+}
+
+/// Prefers the keys of the `later` state, because the earlier ones may have been replaced after a
+/// leak. They include the earlier ones, so the current recovery key opens earlier backups too.
+fn open_latest_cluster_keys(
+    entries: &Entries,
+    later: Option<&Entries>,
+    key: &OperatorKey,
+    args: &ServerArgs,
+) -> Result<Option<KeySet>> {
+    let needed = key_record(entries)?.map(|record| record.state.newest);
+    match later.map(|later| open_cluster_keys(later, key, args)) {
+        Some(Ok(Some(keys))) if needed.iter().all(|id| keys.has(id)) => Ok(Some(keys)),
+        Some(Err(_)) => {
+            let earlier = open_cluster_keys(entries, key, args)?;
+            eprintln!(
+                "warning: the cluster has got another recovery key since this backup. Without that \
+                 one, the restored cluster returns to the keys that it had before"
+            );
+            Ok(earlier)
+        }
+        _ => open_cluster_keys(entries, key, args),
+    }
+}
+
+/// Returns the CAs of the restored cluster, and a line that says where they are from.
+async fn restore_cas(
+    entries: &Entries,
+    later: Option<&Entries>,
+    importer: &ObjectImporter,
+    is_key_lost: bool,
+) -> Result<(CaSet, String)> {
+    const NEW_CAS: &str = "creating new CAs. Nodes and users must join with new tokens";
+    let Some(stored) = entries.get(CAS_KEY.as_bytes()) else {
+        let outcome = format!("the snapshot is not from an installed cluster: {NEW_CAS}");
+        return Ok((CaSet::generate()?, outcome));
+    };
+    let stored =
+        CaSet::from_json(&stored.value).context("cannot load the CAs from the snapshot")?;
+    match decrypt_cas(entries, &stored, importer).await {
+        Ok(cas) => {
+            let cas = latest_cas(cas, later, importer).await;
+            let outcome = "the snapshot is from an installed cluster: its objects and CAs are kept";
+            // Replace the peer CA, so that members of the old cluster that come back are rejected.
+            Ok((cas.with_regenerated(CaKind::Peer)?, outcome.into()))
+        }
+        Err(error) if is_key_lost => {
+            let outcome = format!("cannot decrypt the CA keys ({error:#}): {NEW_CAS}");
+            Ok((stored.with_all_regenerated()?, outcome))
+        }
+        Err(error) => Err(error.context(
+            "cannot decrypt the CA keys. To create new CAs, add --ignore-preflight-errors encryption",
+        )),
+    }
+}
+
+/// Returns the CAs of the `later` state if they have been rotated, so that a restore does not make
+/// the retired `restored` ones valid again.
+async fn latest_cas(restored: CaSet, later: Option<&Entries>, importer: &ObjectImporter) -> CaSet {
+    let Some((later, stored)) = later.and_then(|it| Some((it, it.get(CAS_KEY.as_bytes())?))) else {
+        return restored;
+    };
+    let rotated = match CaSet::from_json(&stored.value) {
+        Ok(stored) if stored.step <= restored.step => return restored,
+        Ok(stored) => decrypt_cas(later, &stored, importer).await,
+        Err(error) => Err(error),
+    };
+    rotated.unwrap_or_else(|error| {
+        eprintln!(
+            "warning: the CAs were rotated after this backup, but the new ones cannot be read \
+             ({error:#}). Run `kontiki ca rotate` again"
+        );
+        restored
+    })
 }
 
 /// Returns a new cluster key in place of one that cannot be opened, because of `error`. Fails if

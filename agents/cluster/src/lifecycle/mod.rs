@@ -10,6 +10,7 @@
 //! - `witness_certs`: the certificates of a witness that has no CA keys.
 //! - `revocation`: revokes the keys of removed machines and logins.
 //! - `tokens`: revokes the join tokens that a removed login may still have.
+//! - `removals`: keeps those revocations in force when an earlier state is restored.
 //! - `membership`: adds, promotes, moves and removes Raft members.
 //! - `ca_rotation`: replaces the CAs step by step.
 //! - `supersession`: stops a server whose cluster was recovered without it.
@@ -31,6 +32,7 @@ pub mod membership;
 pub mod network;
 pub mod policy_record;
 pub mod records;
+pub(crate) mod removals;
 pub mod revocation;
 pub mod service;
 pub mod supersession;

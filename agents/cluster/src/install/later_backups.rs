@@ -1,0 +1,115 @@
+//! Finds the latest state that the backups have of a cluster that is restored to an earlier one. It
+//! says whose access was revoked, and which keys were replaced, in between.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use kontiki_base::Revision;
+use kontiki_store::snapshot::SnapshotError;
+use kontiki_store::snapshot::catalog::Catalog;
+use kontiki_store::snapshot::changes::RestorePoint;
+use kontiki_store::snapshot::entries::Entries;
+use kontiki_store::snapshot::location::SnapshotLocation;
+
+use crate::backup::restore::RestoreSource;
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The store keeps the number that identifies a cluster's backups here.
+const IDENTITY_KEY: &[u8] = b"/kontiki/backup-identity";
+/// The prefixes of the keys that are read from the later state.
+const NEEDED: [&str; 3] = ["/kontiki/", "/registry/cakeys/", "/registry/tokenkeys/"];
+
+fn cluster_of(state: &Entries) -> Option<u64> {
+    let identity: serde_json::Value =
+        serde_json::from_slice(&state.get(IDENTITY_KEY)?.value).ok()?;
+    identity["cluster"].as_u64()
+}
+
+/// Returns where a later state can be: beside the backup that is `restored`, and where the new server
+/// saves its `own` backups.
+pub(super) fn locations(
+    restored: SnapshotLocation,
+    at: Option<RestorePoint>,
+    own: Option<SnapshotLocation>,
+) -> Vec<SnapshotLocation> {
+    let dir = match restored.split_snapshot() {
+        Some((dir, _)) => Some(dir),
+        None => at.map(|_| restored.clone()),
+    };
+    let name = |dir: &SnapshotLocation| dir.to_string().trim_end_matches('/').to_owned();
+    let other = own.filter(|own| Some(name(own)) != dir.as_ref().map(name));
+    let has_later = dir.is_some() && at != Some(RestorePoint::Latest);
+    Vec::from_iter(has_later.then_some(restored).into_iter().chain(other))
+}
+
+/// Returns the latest state at `location`, which is a directory of backups or a snapshot in one.
+async fn read_latest(
+    location: &SnapshotLocation,
+    download: &Path,
+) -> Result<Option<RestoreSource>> {
+    let dir = location.split_snapshot().map(|(dir, _)| dir);
+    let dir = dir.unwrap_or_else(|| location.clone());
+    let catalog = Catalog::new(dir.clone());
+    let listed = tokio::time::timeout(LIST_TIMEOUT, catalog.list()).await;
+    let listing = match listed.unwrap_or(Err(SnapshotError::Timeout(LIST_TIMEOUT))) {
+        Err(SnapshotError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
+            return Ok(None);
+        }
+        listed => listed?,
+    };
+    let Some(newest) = listing.snapshots.last() else {
+        return Ok(None);
+    };
+    match RestoreSource::latest(location, download.into()).await {
+        Ok(latest) => Ok(Some(latest)),
+        Err(error) => {
+            eprintln!(
+                "warning: machines and logins that were removed after {} regain their access, \
+                 because the latest state cannot be read: {error:#}",
+                newest.name
+            );
+            let snapshot = dir.join(&newest.name);
+            let fetched = RestoreSource::fetch(&snapshot, None, download.into(), false);
+            fetched.await.map(Some)
+        }
+    }
+}
+
+/// Returns the cluster's own records from the latest state at any of `locations`, if that is later
+/// than `restored`, which has the revision `revision`.
+///
+/// Damaged backups are a reason to restore an earlier state, so they only cause a warning.
+pub(super) async fn find(
+    locations: &[SnapshotLocation],
+    restored: &Entries,
+    mut revision: Revision,
+    download: &Path,
+) -> Option<Entries> {
+    let cluster = cluster_of(restored)?;
+    let mut found = None;
+    for location in locations {
+        let read = async {
+            match read_latest(location, download).await? {
+                Some(latest) => anyhow::Ok(Some((latest.revision()?, latest.entries()?))),
+                None => Ok(None),
+            }
+        };
+        match Box::pin(read).await {
+            Ok(Some((later, mut state)))
+                if later > revision && cluster_of(&state) == Some(cluster) =>
+            {
+                state.retain(|key, _| NEEDED.iter().any(|it| key.starts_with(it.as_bytes())));
+                revision = later;
+                found = Some(state);
+            }
+            Ok(_) => {}
+            Err(error) => eprintln!(
+                "warning: machines and logins that were removed after the backup regain their \
+                 access, because the later backups in {location} cannot be read: {error:#}"
+            ),
+        }
+    }
+    found
+}
