@@ -39,6 +39,7 @@ mod memory;
 mod metrics_reference;
 mod migration;
 mod nat;
+mod network_policies;
 mod networks;
 mod nodes;
 mod operator_search;

@@ -25,7 +25,7 @@ use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
 use crate::network::NetworkProblems;
 use crate::pod_spec::resources::PodLimits;
-use crate::proxy::RuleSyncErrors;
+use crate::proxy::{PolicyEnforcer, RuleSyncErrors};
 use crate::runtime::{PodRuntime, RuntimeError};
 
 /// The state of the node's session with a server.
@@ -80,6 +80,7 @@ pub struct NodeContext {
     pub(crate) volumes_synced: watch::Sender<bool>,
     /// Errors from applying nftables rules.
     pub(crate) rule_errors: RuleSyncErrors,
+    pub(crate) policy_enforcer: Arc<PolicyEnforcer>,
     pub(crate) network_problems: Arc<NetworkProblems>,
     /// Devices that the node's device plugins advertise.
     pub(crate) devices: Arc<DeviceInventory>,

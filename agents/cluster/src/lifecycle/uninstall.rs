@@ -43,6 +43,7 @@ const AGENT_FILES: &[&str] = &[
     "leases",
     "logs",
     "names.json*",
+    "network-policies.json*",
     "network.json",
     "pki",
     "plugins",

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
+use super::topic::pod_id;
 use crate::proxy::Protocol;
 use crate::proxy::resolved::NamedPort;
 use crate::{Kind, meta};
@@ -11,6 +12,7 @@ use crate::{Kind, meta};
 /// A pod that is bound to a node and has not terminated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodInfo {
+    pub(super) id: u64,
     pub(super) class: PodClass,
     pub(super) node: String,
     pub(super) addresses: Addresses,
@@ -73,6 +75,7 @@ impl PodInfo {
         let labels = pod.metadata.labels.iter().flatten();
         let mounts = mounted_objects(pod).map(|(kind, name)| (kind, name.to_owned()));
         Some(Self {
+            id: pod_id(pod.metadata.uid.as_deref().unwrap_or_default()),
             class: PodClass {
                 namespace: meta::namespace(&pod.metadata).to_owned(),
                 labels: labels.map(|(k, v)| (k.clone(), v.clone())).collect(),

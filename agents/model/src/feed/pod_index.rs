@@ -118,24 +118,25 @@ type ClassId = u64;
 /// The pods of one class.
 pub(super) struct PodGroup {
     pub(super) class: Arc<PodClass>,
-    /// The number of pods by node and addresses.
-    pods: BTreeMap<(Arc<str>, Addresses), u32>,
+    /// The number of pods by node, addresses and ID.
+    pods: BTreeMap<(Arc<str>, Addresses, u64), u32>,
 }
 
 impl PodGroup {
     /// Returns the node of each pod.
     pub(super) fn nodes(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.pods.keys().map(|(node, _)| node)
+        self.pods.keys().map(|(node, ..)| node)
     }
 
     /// Returns the pods' addresses, each with the number of pods that have them.
     pub(super) fn addresses(&self) -> impl Iterator<Item = (Addresses, u32)> {
-        self.pods.iter().map(|((_, at), count)| (*at, *count))
+        self.pods.iter().map(|((_, at, _), count)| (*at, *count))
     }
 
-    pub(super) fn addresses_on(&self, node: &Arc<str>) -> impl Iterator<Item = Addresses> {
-        let from_node = self.pods.range((node.clone(), Addresses::default())..);
-        from_node.map_while(move |((on, addresses), _)| (on == node).then_some(*addresses))
+    /// Returns the ID and the addresses of each pod on a node.
+    pub(super) fn pods_on(&self, node: &Arc<str>) -> impl Iterator<Item = (u64, Addresses)> {
+        let from_node = self.pods.range((node.clone(), Addresses::default(), 0)..);
+        from_node.map_while(move |((on, at, id), _)| (on == node).then_some((*id, *at)))
     }
 }
 
@@ -158,7 +159,7 @@ impl PodIndex {
         let node = self.node_name(&pod.node);
         self.by_node.entry(node.clone()).or_default().insert(id);
         if let Some(group) = self.groups.get_mut(&id) {
-            *group.pods.entry((node, pod.addresses)).or_default() += 1;
+            *group.pods.entry((node, pod.addresses, pod.id)).or_default() += 1;
         }
     }
 
@@ -194,13 +195,14 @@ impl PodIndex {
         let Some(group) = self.groups.get_mut(&id) else {
             return;
         };
-        if let Entry::Occupied(mut count) = group.pods.entry((node.clone(), pod.addresses)) {
+        let key = (node.clone(), pod.addresses, pod.id);
+        if let Entry::Occupied(mut count) = group.pods.entry(key) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
             }
         }
-        if group.addresses_on(&node).next().is_none()
+        if group.pods_on(&node).next().is_none()
             && let Some(ids) = self.by_node.get_mut(&node)
             && ids.remove(&id)
             && ids.is_empty()

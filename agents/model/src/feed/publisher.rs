@@ -24,7 +24,7 @@ use super::topic::{self, BUCKETS, Chunk, SHARED_KINDS, TopicChange, record_hash}
 use super::trim;
 use crate::Kind;
 use crate::cluster_state::Delta;
-use crate::proxy::resolved::IsolatedPod;
+use crate::proxy::resolved::{IsolatedPod, NodePod};
 
 /// The kinds whose objects the publisher needs.
 pub const OBSERVED_KINDS: [Kind; 6] = [
@@ -36,10 +36,11 @@ pub const OBSERVED_KINDS: [Kind; 6] = [
     Kind::Pod,
 ];
 
-const NODE_TOPICS: [&str; 3] = [
+const NODE_TOPICS: [&str; 4] = [
     topic::NETWORK_POLICIES,
     topic::ISOLATED_PODS,
     topic::VERSIONS,
+    topic::PODS,
 ];
 
 /// Returns the `resourceVersion` of a ConfigMap or Secret, if it is known.
@@ -77,7 +78,9 @@ impl FromIterator<(String, u64)> for Checksums {
 /// What has been sent to a node.
 struct Subscriber {
     /// The checksums of [`NODE_TOPICS`].
-    checksums: [u64; 3],
+    checksums: [u64; NODE_TOPICS.len()],
+    /// Whether the node has asked for [`topic::PODS`].
+    wants_pods: bool,
     sets: Vec<Arc<str>>,
 }
 
@@ -235,7 +238,11 @@ impl<C: Chunk> Publisher<C> {
             let Some(pod) = pod else { continue };
             let labels = self.pods.namespace_labels(&pod.class.namespace);
             self.sets.stage((&pod.class, pod.addresses), labels, amount);
-            if mounts_changed || self.policies.selecting(&pod.class).next().is_some() {
+            let subscriber = self.subscribers.by_node.get(pod.node.as_str());
+            if mounts_changed
+                || subscriber.is_some_and(|subscriber| subscriber.wants_pods)
+                || self.policies.selecting(&pod.class).next().is_some()
+            {
                 self.subscribers.mark_outdated(&pod.node);
             }
         }
@@ -306,6 +313,7 @@ impl<C: Chunk> Publisher<C> {
             .map(|(bucket, _)| bucket.snapshot())
             .collect();
         let subscriber = Subscriber {
+            wants_pods: known.others.contains_key(topic::PODS),
             checksums: NODE_TOPICS.map(|name| known.others.remove(name).unwrap_or(0)),
             sets: Vec::new(),
         };
@@ -338,7 +346,13 @@ impl<C: Chunk> Publisher<C> {
         let Some(subscriber) = self.subscribers.by_node.get_mut(node) else {
             return Vec::new();
         };
-        let view = NodeView::new(node, &self.pods, &self.policies, versions);
+        let view = NodeView::new(
+            node,
+            subscriber.wants_pods,
+            &self.pods,
+            &self.policies,
+            versions,
+        );
         let mut chunks = Vec::new();
         let mut changes = Vec::new();
         for (topic, spec) in &view.sets {
@@ -384,13 +398,14 @@ impl<C: Chunk> Publisher<C> {
 /// What a node needs because of its pods.
 struct NodeView<'a> {
     /// The records of [`NODE_TOPICS`].
-    records: [Records; 3],
+    records: [Records; NODE_TOPICS.len()],
     sets: BTreeMap<Arc<str>, &'a SetSpec>,
 }
 
 impl<'a> NodeView<'a> {
     fn new(
         node: &Arc<str>,
+        wants_pods: bool,
         pods: &PodIndex,
         policies: &'a PolicyIndex,
         versions: VersionLookup<'_>,
@@ -398,6 +413,8 @@ impl<'a> NodeView<'a> {
         let mut policy_records = Records::new();
         let mut version_records = Records::new();
         let mut isolated: BTreeMap<String, IsolatedPod> = BTreeMap::new();
+        let marker = wants_pods.then(|| (topic::PODS_MARKER.to_owned(), Bytes::new()));
+        let mut pod_records = Records::from_iter(marker);
         let mut sets = BTreeMap::new();
         for group in pods.on_node(node) {
             let class = &group.class;
@@ -409,14 +426,26 @@ impl<'a> NodeView<'a> {
                 }
             }
             // A policy is sent before its pod has an address, so that its rules are ready by then.
+            let mut selecting = BTreeSet::new();
             for (key, policy) in policies.selecting(class) {
+                selecting.insert(key);
                 policy_records.insert(key.clone(), policy.record.clone());
                 sets.extend(policy.sets.iter().map(|(name, spec)| (name.clone(), spec)));
-                for address in group.addresses_on(node).flat_map(|both| both.iter()) {
+                for address in group.pods_on(node).flat_map(|(_, both)| both.iter()) {
                     let pod = isolated.entry(address.to_string()).or_default();
                     pod.policies.push(key.clone());
                     pod.ports.extend(class.ports.iter().cloned());
                 }
+            }
+            for (id, addresses) in group.pods_on(node).filter(|_| wants_pods) {
+                let pod = NodePod {
+                    addresses: addresses.iter().collect(),
+                    isolation: (!selecting.is_empty()).then(|| IsolatedPod {
+                        policies: selecting.iter().copied().cloned().collect(),
+                        ports: class.ports.clone(),
+                    }),
+                };
+                pod_records.insert(topic::format_pod_id(id), topic::to_json(&pod));
             }
         }
         // All servers must produce the same bytes, in whichever order they observed the pods.
@@ -428,7 +457,12 @@ impl<'a> NodeView<'a> {
             (address, topic::to_json(&pod))
         });
         Self {
-            records: [policy_records, isolated_records.collect(), version_records],
+            records: [
+                policy_records,
+                isolated_records.collect(),
+                version_records,
+                pod_records,
+            ],
             sets,
         }
     }

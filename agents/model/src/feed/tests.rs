@@ -509,3 +509,38 @@ fn services_checksum_tells_whether_a_replica_has_all_services() {
     assert!(is_current(&cluster));
     assert!(cluster.replicas["n0"].services("a/").keys().eq(["a/s"]));
 }
+
+#[test]
+fn node_that_asks_learns_the_policies_of_a_pod_before_it_has_an_address() {
+    let mut cluster = Cluster::default();
+    let asking = [(topic::PODS.to_owned(), 0)].into_iter().collect();
+    let update = cluster
+        .publisher
+        .subscribe(&"n0".into(), asking, &|_, _| None);
+    cluster.deliver("n0".into(), &update);
+    assert!(
+        cluster.replicas["n0"]
+            .get(topic::PODS, topic::PODS_MARKER)
+            .is_some()
+    );
+    let key = |name| ObjectKey::new("d", name);
+    let policy = json!({ "spec": { "podSelector": { "matchLabels": { "app": "a" } } } });
+    cluster.write(Kind::NetworkPolicy, key("p"), Some(policy));
+    let mut record_of = |app, status: Value| {
+        let mut object = pod(app, "n0", 0, 80);
+        object["metadata"]["uid"] = json!(app);
+        object["status"] = status;
+        cluster.write(Kind::Pod, key(app), Some(object));
+        cluster.update_nodes();
+        let record = cluster.replicas["n0"].get(topic::PODS, &topic::pod_key(app));
+        record.map(|json| serde_json::from_slice::<Value>(json).unwrap())
+    };
+    let selected = record_of("a", json!({})).unwrap();
+    assert_eq!(selected["isolation"]["policies"], json!(["d/p"]));
+    assert_eq!(record_of("b", json!({})), Some(json!({})));
+    assert_eq!(
+        record_of("b", json!({ "podIP": "10.0.0.2" })),
+        Some(json!({ "addresses": ["10.0.0.2"] }))
+    );
+    assert_eq!(record_of("b", json!({ "phase": "Failed" })), None);
+}

@@ -6,6 +6,8 @@
 //! | `services/NN`, `endpointslices/NN`, `nodes/NN` | `namespace/name` or `name` | trimmed JSON |
 //! | `networkpolicies` | `namespace/name` | [`Policy`](crate::proxy::resolved::Policy) |
 //! | `isolated-pods` | address | [`IsolatedPod`](crate::proxy::resolved::IsolatedPod) |
+//! | `pods` | [`pod_key`] | [`NodePod`](crate::proxy::resolved::NodePod) |
+//! | `pods` | [`PODS_MARKER`] | empty |
 //! | `addresses/ID` | address | empty |
 //! | `addresses/ID` | `address:port` | [`NamedPort`](crate::proxy::resolved::NamedPort) |
 //! | `versions` | `resource/namespace/name` | `resourceVersion` |
@@ -23,6 +25,12 @@ use crate::Kind;
 pub const NETWORK_POLICIES: &str = "networkpolicies";
 /// The node's pods that a NetworkPolicy selects.
 pub const ISOLATED_PODS: &str = "isolated-pods";
+/// All pods of the node, with the NetworkPolicies that select each. Unlike [`ISOLATED_PODS`], it
+/// does not depend on addresses that the node has yet to report. A node receives it only if its
+/// request names it, if need be with the checksum zero.
+pub const PODS: &str = "pods";
+/// The key of a record that [`PODS`] always has, unless the server's release lacks the topic.
+pub const PODS_MARKER: &str = "complete";
 /// The versions of the ConfigMaps and Secrets that the node's pods mount. An object has no record
 /// if it does not exist or the server does not know its version.
 pub const VERSIONS: &str = "versions";
@@ -101,6 +109,20 @@ pub fn parse_bucket_topic(topic: &str) -> Option<(Kind, usize)> {
 pub fn parse_object_key(key: &str) -> ObjectKey {
     let (namespace, name) = key.split_once('/').unwrap_or(("", key));
     ObjectKey::new(namespace, name)
+}
+
+/// Returns the key in [`PODS`] of the pod with this UID.
+pub fn pod_key(uid: &str) -> String {
+    format_pod_id(pod_id(uid))
+}
+
+/// Servers choose UIDs at random, so nobody can provoke a collision.
+pub(super) fn pod_id(uid: &str) -> u64 {
+    fnv64(uid.as_bytes())
+}
+
+pub(super) fn format_pod_id(id: u64) -> String {
+    format!("{id:016x}")
 }
 
 /// Returns an object's key in [`VERSIONS`].

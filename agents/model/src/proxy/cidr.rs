@@ -80,6 +80,10 @@ impl Cidr {
         IpFamily::of_cidr(self.0)
     }
 
+    pub fn last_address(self) -> IpAddr {
+        self.0.broadcast()
+    }
+
     pub fn contains(self, address: IpAddr) -> bool {
         self.0.contains(&address)
     }

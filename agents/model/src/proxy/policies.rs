@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use kontiki_machinery::cidr::IpFamily;
 
+use super::cidr::Cidr;
 use super::elements::{Diff, Elements};
 use super::policy::{self, Direction};
 use super::resolved::{IsolatedPod, NamedPort, Policy};
@@ -36,6 +37,10 @@ pub enum Set {
     Isolated(Direction),
     /// Address pairs that allow an isolated pod to reach itself through a Service.
     Hairpin,
+    /// [`Guard::known`].
+    Known,
+    /// [`Guard::closed`].
+    Closed,
     /// The members of an address set.
     Peers(usize),
     /// The address, protocol and port number of each pod that has a given named port.
@@ -47,10 +52,23 @@ impl fmt::Display for Set {
         match self {
             Set::Isolated(direction) => write!(f, "held-{direction}"),
             Set::Hairpin => f.write_str("own"),
+            Set::Known => f.write_str("known"),
+            Set::Closed => f.write_str("closed"),
             Set::Peers(n) => write!(f, "peers-{n}"),
             Set::NamedPort(n) => write!(f, "named-{n}"),
         }
     }
+}
+
+/// Refuses the connections of pods whose policies are not in the table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Guard {
+    /// The ranges from which new pods get their addresses.
+    pub pod_cidrs: Vec<Cidr>,
+    /// The addresses in those ranges that are not refused.
+    pub known: BTreeSet<IpAddr>,
+    /// Addresses that are refused, in whichever range they are.
+    pub closed: BTreeSet<IpAddr>,
 }
 
 /// The current contents of the table. The numbers of policies, sets and chains are meaningful only
@@ -62,7 +80,7 @@ struct TableState {
     named_ports: BTreeMap<(Protocol, String), usize>,
     /// The dispatch chain number for each direction and combination of policies.
     dispatch_chains: BTreeMap<(Direction, Vec<usize>), usize>,
-    /// The elements of the isolated pods.
+    /// The elements of the isolated pods and of the guard.
     pod_elements: Elements<Set>,
     /// The changes to the other elements since the last sync.
     diff: Diff<Set>,
@@ -111,6 +129,7 @@ pub struct Policies {
     peer_ports: BTreeMap<(String, SocketAddr), NamedPort>,
     /// How often each port occurs in `pods` and `peer_ports`.
     port_counts: BTreeMap<(IpAddr, NamedPort), usize>,
+    guard: Option<Guard>,
     /// The table's contents, or `None` if a full sync is needed.
     table: Option<TableState>,
     max_chains: usize,
@@ -125,6 +144,7 @@ impl Policies {
             address_sets: BTreeMap::new(),
             peer_ports: BTreeMap::new(),
             port_counts: BTreeMap::new(),
+            guard: None,
             table: None,
             max_chains: MAX_UNUSED_CHAINS,
         }
@@ -133,6 +153,29 @@ impl Policies {
     /// Returns whether there are no policies.
     pub fn is_empty(&self) -> bool {
         self.policies.is_empty()
+    }
+
+    /// Returns whether the node needs the table.
+    pub fn has_table(&self) -> bool {
+        !self.is_empty() || self.guard.is_some()
+    }
+
+    pub fn update_guard(&mut self, guard: Option<Guard>) {
+        if self.guard.as_ref().map(|old| &old.pod_cidrs) != guard.as_ref().map(|new| &new.pod_cidrs)
+        {
+            self.table = None;
+        }
+        self.guard = guard;
+    }
+
+    /// Replaces all isolated pods.
+    pub fn replace_pods(&mut self, pods: &BTreeMap<IpAddr, IsolatedPod>) {
+        let addresses = BTreeSet::from_iter(self.pods.keys().chain(pods.keys()).copied());
+        for address in addresses {
+            if self.pods.get(&address) != pods.get(&address) {
+                self.update_pod(address, pods.get(&address).cloned());
+            }
+        }
     }
 
     pub fn update_policy(&mut self, key: &str, policy: Option<Policy>) {
@@ -238,7 +281,7 @@ impl Policies {
     fn sync_full(&mut self) -> String {
         let mut table = TableState::default();
         let mut text = syntax::delete_table(self.family, TABLE);
-        if !self.policies.is_empty() {
+        if self.has_table() {
             text.push_str(&self.render_base_table(&mut table));
             for (set, members) in &self.address_sets {
                 members
@@ -272,10 +315,37 @@ impl Policies {
                 );
             }
         }
+        for (set, addresses) in self.guard_sets() {
+            let own = addresses
+                .iter()
+                .filter(|a| IpFamily::of(**a) == self.family);
+            elements.extend(own.map(|address| ((set, address.to_string()), String::new())));
+        }
         let mut diff = std::mem::take(&mut table.diff);
         diff.remove(std::mem::replace(&mut table.pod_elements, elements.clone()));
         diff.add(elements);
         text + &diff.to_commands(&syntax::table(self.family, TABLE))
+    }
+
+    fn guard_sets(&self) -> impl Iterator<Item = (Set, &BTreeSet<IpAddr>)> {
+        let guard = self.guard.iter();
+        guard.flat_map(|guard| [(Set::Known, &guard.known), (Set::Closed, &guard.closed)])
+    }
+
+    /// Renders the guard's rules for the `address` of a packet, such as `ip saddr`.
+    fn render_guard(&self, address: &str) -> String {
+        let Some(guard) = &self.guard else {
+            return String::new();
+        };
+        let mut text = format!("    {address} @{} goto refuse\n", Set::Closed);
+        for cidr in guard.pod_cidrs.iter().filter(|c| c.family() == self.family) {
+            let known = Set::Known;
+            let _ = writeln!(
+                text,
+                "    {address} {cidr} {address} != @{known} goto refuse"
+            );
+        }
+        text
     }
 
     /// Returns the number of a pod's dispatch chain, or `None` if no policy restricts the
@@ -347,6 +417,9 @@ impl Policies {
                 ));
             }
         }
+        for (set, _) in self.guard_sets() {
+            let _ = writeln!(sets, "  set {set} {{ type {addr_type}; }}");
+        }
         for n in table.address_sets.values() {
             let _ = writeln!(sets, "  set {} {{ type {addr_type}; }}", Set::Peers(*n));
         }
@@ -360,13 +433,14 @@ impl Policies {
         let isolated_in = Set::Isolated(Direction::Ingress);
         let isolated_out = Set::Isolated(Direction::Egress);
         let hairpin = Set::Hairpin;
-        let hook = |name: &str, priority: i32, rule: String| {
+        let hook = |name: &str, priority: i32, address: &str, isolated: Set| {
+            let guard = self.render_guard(&format!("{ip} {address}"));
             format!(
                 "  chain {name} {{
     type filter hook forward priority filter + {priority}; policy accept;
     ct state established,related accept
     {ip} saddr . {ip} daddr @{hairpin} accept
-    {rule}
+{guard}    {ip} {address} vmap @{isolated}
   }}
 "
             )
@@ -381,8 +455,8 @@ impl Policies {
   }}
 {chains}{}{}}}
 ",
-            hook("leaving", 10, format!("{ip} saddr vmap @{isolated_out}")),
-            hook("coming", 20, format!("{ip} daddr vmap @{isolated_in}")),
+            hook("leaving", 10, "saddr", isolated_out),
+            hook("coming", 20, "daddr", isolated_in),
         )
     }
 }

@@ -3,6 +3,8 @@
 //!
 //! The JSON of these types is part of the node feed, so it must stay compatible between releases.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use super::cidr::Cidr;
@@ -61,4 +63,15 @@ pub struct IsolatedPod {
     /// The policies that select the pod, each as `namespace/name`.
     pub policies: Vec<String>,
     pub ports: Vec<NamedPort>,
+}
+
+/// A pod of this node that has not terminated.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodePod {
+    /// The addresses in the pod's status, by which other nodes know it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
+    /// `None` if no policy selects the pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<IsolatedPod>,
 }

@@ -152,6 +152,7 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
             pod_cidr_rx,
             Arc::clone(&ctx.network_problems),
             Box::new(move || pods.list()),
+            ctx.policy_enforcer.own_cidrs.clone(),
         )),
     ));
     let addresses = crate::load_balancer::run(config.clone(), client.clone(), Arc::clone(&feed));
@@ -163,6 +164,7 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
             client,
             feed,
             ctx.rule_errors.clone(),
+            Arc::clone(&ctx.policy_enforcer),
         )),
     ));
     if !ctx.runtime.is_simulated() {
@@ -360,6 +362,7 @@ fn build_context(
         pressure: watch::Sender::default(),
         volumes_synced: watch::Sender::default(),
         rule_errors: watch::Sender::default(),
+        policy_enforcer: Arc::new(proxy::PolicyEnforcer::new(config)),
         network_problems: Arc::default(),
         devices: Arc::default(),
         pull_records: PullRecords::new(

@@ -11,7 +11,8 @@ use kontiki_base::env::Env;
 use kontiki_client::api::{Client, jittered};
 use kontiki_client::error::ApiError;
 use kontiki_client::feed::{self, Decoder};
-use kontiki_proto::node::FeedUpdate;
+use kontiki_model::feed::topic::PODS;
+use kontiki_proto::node::{FeedUpdate, TopicChecksum};
 use tokio::sync::watch;
 use tonic::Streaming;
 
@@ -97,9 +98,15 @@ impl FeedClient {
     }
 
     async fn open(&self, server: usize) -> Result<Streaming<FeedUpdate>, ApiError> {
-        let request = self
+        let mut request = self
             .cache
             .with_replica(|replica| feed::request(&self.node, replica));
+        if self.needs_policies && !request.topics.iter().any(|known| known.topic == PODS) {
+            request.topics.push(TopicChecksum {
+                topic: PODS.to_owned(),
+                checksum: 0,
+            });
+        }
         self.client.feed(server, request).await
     }
 

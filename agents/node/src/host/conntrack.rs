@@ -1,4 +1,4 @@
-//! Deletes stale UDP conntrack entries over netlink (`ctnetlink`), so that the `conntrack` binary
+//! Deletes stale conntrack entries over netlink (`ctnetlink`), so that the `conntrack` binary
 //! is not needed.
 //!
 //! The kernel applies the NAT decision for a flow's first packet to all later packets, for as long
@@ -30,13 +30,36 @@ pub(crate) async fn delete_udp_entries(
     family: IpFamily,
     is_stale: impl Fn(&ServiceAddr, SocketAddr) -> bool,
 ) -> io::Result<usize> {
+    delete_entries(family, |entry| {
+        parse_udp_entry(entry).is_some_and(|(addr, endpoint)| is_stale(&addr, endpoint))
+    })
+    .await
+}
+
+/// Deletes the conntrack entries of all flows from or to one of the `addresses`, and returns their
+/// number.
+///
+/// # Errors
+/// Returns errors of the netlink socket.
+pub(crate) async fn delete_entries_of(family: IpFamily, addresses: &[IpAddr]) -> io::Result<usize> {
+    delete_entries(family, |entry| {
+        // The sources of the two directions are the real ends of a flow, whatever is translated.
+        [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY]
+            .into_iter()
+            .filter_map(|tuple| parse_address(find_attribute(entry, tuple)?, 1))
+            .any(|source| addresses.contains(&source))
+    })
+    .await
+}
+
+async fn delete_entries(family: IpFamily, is_stale: impl Fn(&[u8]) -> bool) -> io::Result<usize> {
     let socket = Netfilter::connect()?;
-    let mut stale = Vec::new();
+    let mut stale: Vec<Vec<u8>> = Vec::new();
     let collect_stale = |entry: &[u8]| {
-        if let Some((service_addr, endpoint, entry_key)) = parse_udp_entry(entry)
-            && is_stale(&service_addr, endpoint)
-        {
-            stale.push(entry_key);
+        if is_stale(entry) {
+            let key =
+                attributes(entry).filter(|(kind, ..)| matches!(*kind, CTA_TUPLE_ORIG | CTA_ID));
+            stale.push(key.flat_map(|(_, _, raw)| raw).copied().collect());
         }
     };
     socket
@@ -49,17 +72,22 @@ pub(crate) async fn delete_udp_entries(
     Ok(stale.len())
 }
 
-/// Parses one direction of a flow into its protocol, source and destination.
-fn parse_tuple(bytes: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
-    let addresses = find_attribute(bytes, 1)?;
-    let ports = find_attribute(bytes, 2)?;
+/// Parses the source (1) or the destination (2) of one direction of a flow.
+fn parse_address(tuple: &[u8], n: u16) -> Option<IpAddr> {
+    let addresses = find_attribute(tuple, 1)?;
     // The IPv6 attributes are numbered two higher than the IPv4 ones.
-    let address = |n| match find_attribute(addresses, n) {
+    match find_attribute(addresses, n) {
         Some(bytes) => Some(IpAddr::from(*bytes.first_chunk::<4>()?)),
         None => Some(IpAddr::from(
             *find_attribute(addresses, n + 2)?.first_chunk::<16>()?,
         )),
-    };
+    }
+}
+
+/// Parses one direction of a flow into its protocol, source and destination.
+fn parse_tuple(bytes: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
+    let ports = find_attribute(bytes, 2)?;
+    let address = |n| parse_address(bytes, n);
     let port = |n| {
         find_attribute(ports, n)?
             .first_chunk::<2>()
@@ -73,20 +101,15 @@ fn parse_tuple(bytes: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
     ))
 }
 
-/// Parses a conntrack entry into its original destination, the endpoint that replies, and the
-/// attributes that identify the entry for deletion. Returns `None` unless the entry is UDP.
-fn parse_udp_entry(entry_attributes: &[u8]) -> Option<(ServiceAddr, SocketAddr, Vec<u8>)> {
+/// Parses a conntrack entry into its original destination and the endpoint that replies.
+/// Returns `None` unless the entry is UDP.
+fn parse_udp_entry(entry_attributes: &[u8]) -> Option<(ServiceAddr, SocketAddr)> {
     let (protocol, _, destination) =
         parse_tuple(find_attribute(entry_attributes, CTA_TUPLE_ORIG)?)?;
     let (_, endpoint, _) = parse_tuple(find_attribute(entry_attributes, CTA_TUPLE_REPLY)?)?;
     if protocol != 17 {
         return None;
     }
-    let entry_key = attributes(entry_attributes)
-        .filter(|(kind, _, _)| matches!(*kind, CTA_TUPLE_ORIG | CTA_ID))
-        .flat_map(|(_, _, raw)| raw)
-        .copied()
-        .collect();
     Some((
         ServiceAddr {
             address: destination.ip(),
@@ -94,6 +117,5 @@ fn parse_udp_entry(entry_attributes: &[u8]) -> Option<(ServiceAddr, SocketAddr, 
             port: destination.port(),
         },
         endpoint,
-        entry_key,
     ))
 }

@@ -3,7 +3,7 @@
 //! - `blocking`: runs file system calls outside the async workers
 //! - `checkpoint`: JSON files that survive a restart of the agent
 //! - `command`: runs `nft` and `iptables`
-//! - `conntrack`: deletes stale UDP flows
+//! - `conntrack`: deletes stale flows
 //! - [`floating`], [`announce`]: addresses that move between hosts, and their announcements
 //! - `iptables`: notices reloads of an iptables firewall
 //! - `logind`: inhibitor locks and the shutdown signal

@@ -33,6 +33,10 @@ const POD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns the node's pods.
 pub(crate) type PodLister = Box<dyn Fn() -> Vec<Arc<Pod>> + Send + Sync>;
 
+/// The ranges from which the node's pods get their addresses, once they are known. Empty if another
+/// CNI plugin assigns them, which may use the node's pod CIDR on other nodes.
+pub(crate) type OwnCidrs = watch::Sender<Option<Vec<IpNet>>>;
+
 /// The result of the latest pass over the node's own configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Applied {
@@ -44,6 +48,7 @@ pub(super) struct Controller<'a> {
     config: &'a NodeConfig,
     client: &'a Client,
     problems: &'a NetworkProblems,
+    own_cidrs: &'a OwnCidrs,
     nodes: watch::Sender<Peers>,
     applied: watch::Sender<Option<Applied>>,
 }
@@ -53,11 +58,13 @@ impl<'a> Controller<'a> {
         config: &'a NodeConfig,
         client: &'a Client,
         problems: &'a NetworkProblems,
+        own_cidrs: &'a OwnCidrs,
     ) -> Self {
         Self {
             config,
             client,
             problems,
+            own_cidrs,
             nodes: watch::Sender::default(),
             applied: watch::Sender::default(),
         }
@@ -200,9 +207,15 @@ impl<'a> Controller<'a> {
                 firewall::apply(&pod_cidrs, &self.config.network.cluster.cluster_cidrs).await?;
         }
         let provider = setup::configure_runtime(self.config, &pod_cidrs, self.problems).await?;
+        let is_own = matches!(provider, Provider::Kontiki { .. });
+        let own_cidrs = if is_own {
+            pod_cidrs.clone()
+        } else {
+            Vec::new()
+        };
+        self.own_cidrs.send_replace(Some(own_cidrs));
         // Kontiki's own configuration has no bridge.
-        let may_have_bridge =
-            self.has_own_network() && !matches!(provider, Provider::Kontiki { .. });
+        let may_have_bridge = self.has_own_network() && !is_own;
         let mut problem = None;
         if may_have_bridge && !self.config.policy.external_proxy {
             problem = filter_bridges(self.config).await.err().map(|error| {

@@ -27,6 +27,7 @@ mod vxlan;
 use std::sync::Arc;
 
 pub use cni_config::{CONFLIST_FILE, CniFiles, REQUIRED_PLUGINS};
+pub(crate) use controller::OwnCidrs;
 use controller::{Controller, PodLister, RETRY_DELAY};
 pub use foreign_firewall::{BlockingFirewall, find_blocking_firewalls};
 use kontiki_base::object::ObjectKey;
@@ -50,9 +51,11 @@ pub(super) async fn run(
     mut session_cidr: watch::Receiver<String>,
     problems: Arc<NetworkProblems>,
     pods: PodLister,
+    own_cidrs: OwnCidrs,
 ) {
     if !config.runtime.is_simulated() {
-        return Box::pin(Controller::new(&config, &client, &problems).run(&feed, pods)).await;
+        let controller = Controller::new(&config, &client, &problems, &own_cidrs);
+        return Box::pin(controller.run(&feed, pods)).await;
     }
     // Simulated pods have no network. Their runtime only needs a CIDR for their addresses.
     let Some(cidr) = wait_for_pod_cidr(&config, &client, &mut session_cidr).await else {

@@ -5,7 +5,8 @@
 //! node feed, applies the rules, deletes stale conntrack entries, answers load balancer health
 //! checks, and detects conflicts with the ports of the host and the cluster.
 //!
-//! - `service_cache`, `node_network`, `node_ports`, `network_policy`: the inputs of the rules
+//! - `service_cache`, `node_network`, `node_ports`: the inputs of the Service rules
+//! - `network_policy`: enforces NetworkPolicies, and tells when a pod may start
 //! - `nftables`: applies the rules, and deletes the conntrack entries that they made stale
 //! - `healthz`, `service_health`, `metrics`, `http_server`: health checks and metrics
 //! - `conflicts`, `host`, `sockets`: port conflicts
@@ -36,6 +37,7 @@ use host::HostScanner;
 use kontiki_client::api::Client;
 use kontiki_model::Kind;
 use kontiki_model::proxy::NodeNetwork;
+pub(crate) use network_policy::{LocalPod, PolicyEnforcer, Subject, Wait};
 pub(crate) use nftables::RuleSyncErrors;
 use service_cache::{ServiceCache, WatchedKind};
 use tokio::sync::watch;
@@ -56,9 +58,13 @@ pub(super) async fn run(
     client: Client,
     feed: Arc<FeedCache>,
     sync_errors: RuleSyncErrors,
+    enforcer: Arc<PolicyEnforcer>,
 ) {
     if is_enabled(&config) {
-        serve(&config, &client, &feed, &sync_errors).await;
+        tokio::join!(
+            Box::pin(serve(&config, &client, &feed, &sync_errors)),
+            Box::pin(enforcer.run(&config, &client, &feed, &sync_errors)),
+        );
     } else if config.has_own_network() {
         nftables::delete_tables(&config).await;
     }
@@ -72,7 +78,7 @@ struct ProxyContext {
     events: NodeEventRecorder,
 }
 
-/// Runs all parts of the proxy. Never returns.
+/// Runs all parts of the Service proxy. Never returns.
 async fn serve(
     config: &NodeConfig,
     client: &Client,
@@ -111,11 +117,9 @@ async fn serve(
             }
         }
     };
-    let policies = Box::pin(network_policy::run(config, feed, sync_errors));
     tokio::join!(
         own_node,
         service_proxy,
-        policies,
         context.host.run(config),
         node_ports::run(config, &context.node_port_ips),
         healthz::serve(config, &context.health)

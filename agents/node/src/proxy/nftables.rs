@@ -16,7 +16,7 @@ use crate::host::netfilter::{Canary, wait_for_flush};
 /// Delay after a change, to batch updates: one write often changes several objects.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
 /// Delay before retrying after `nft` failed.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The latest error of each table that is out of date, keyed by the table's purpose, such as
 /// `IPv4 Services`.

@@ -20,9 +20,16 @@ use crate::pod::lifecycle::resize::PodAllocation;
 use crate::pod::lifecycle::status::{is_same_status, with_control_plane_fields};
 use crate::pod_spec::resources::pod_resources;
 use crate::pod_spec::{find_container, is_static_pod_uid};
+use crate::proxy::Wait;
 use crate::runtime::observed::ObservedPod;
 use crate::time::from_time;
 use crate::volumes;
+
+#[derive(Clone, Copy)]
+pub(super) struct PolicyWait {
+    pub(super) cause: Wait,
+    pub(super) report_at_ms: i64,
+}
 
 pub(super) struct PodEntry {
     /// The pod object. Its status is the last reported one merged with the additions of other
@@ -41,6 +48,8 @@ pub(super) struct PodEntry {
     pub(super) state: PodState,
     /// The fencing lease, if the pod must never run twice.
     pub(super) lease: PodLease,
+    /// Set while the pod cannot start because of its NetworkPolicy rules.
+    pub(super) policy_wait: Option<PolicyWait>,
     /// The sequence number of the latest runtime query. Results of older queries are discarded.
     pub(super) observe_seq: u64,
     /// Whether the latest runtime query has returned.
@@ -121,6 +130,7 @@ impl PodEntry {
             fingerprint: Fingerprint::new(),
             devices: PodDevices::default(),
             lease: PodLease::default(),
+            policy_wait: None,
             state: PodState {
                 start_time_ms,
                 needs_admission,

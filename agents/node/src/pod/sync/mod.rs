@@ -8,6 +8,7 @@
 //! - `observe`, `step_result`: apply what the runtime reports and what a step returned
 //! - `allocation`, `preempt`: admit pods, grant resizes, and stop pods for critical ones
 //! - `image_backoff`: notices images that arrive while their pull is backing off
+//! - `policy_gate`: holds pods back until their NetworkPolicy rules are in place
 //! - `report`: reports pod statuses
 //! - `eviction_manager`, `evict`: the task that requests evictions, and the loop's side of them
 //! - `shutdown_manager`, `shutdown`: the same for graceful node shutdown
@@ -23,6 +24,7 @@ pub(crate) mod eviction_manager;
 mod image_backoff;
 pub(crate) mod mounted_objects;
 mod observe;
+mod policy_gate;
 mod preempt;
 mod report;
 mod shutdown;
@@ -201,12 +203,14 @@ impl SyncLoop {
         shutdown: impl Future<Output = ()> + Send,
     ) {
         let mut shutdown = std::pin::pin!(shutdown);
+        let enforcer = Arc::clone(&self.ctx.policy_enforcer);
         loop {
             let wait = self.time_until_next_wakeup();
             tokio::select! {
                 biased;
                 () = &mut shutdown => break,
                 Some(input) = inputs.recv() => self.handle_input(input),
+                () = enforcer.progressed() => self.wake_policy_waiters(),
                 () = self.ctx.env.sleep(wait) => {}
             }
             // Handle all queued inputs in the same iteration.
@@ -490,6 +494,9 @@ impl SyncLoop {
         }
         self.userns_allocator
             .retain(|uid| runtime_pods.contains_key(uid) || self.pods.contains_key(uid));
+        self.ctx
+            .policy_enforcer
+            .retain_pods(|uid| runtime_pods.contains_key(uid) || self.pods.contains_key(uid));
         let unobserved: Vec<String> = self
             .pods
             .iter()
@@ -638,6 +645,7 @@ impl SyncLoop {
             return;
         };
         (entry.dirty, entry.wake_ms) = (false, None);
+        self.publish_to_enforcer(uid);
         self.admit_or_resize(uid, now);
         let steps = self.plan_steps(uid, now);
         let Some(entry) = self.pods.get_mut(uid) else {
@@ -694,6 +702,7 @@ impl SyncLoop {
             entry.pull_interest = Arc::new(());
         }
         let mut decision = decide::decide(&entry.pod, &entry.observed, &entry.state, now);
+        policy_gate::gate_start_steps(entry, &mut decision.steps, &self.ctx, now);
         let lease_retry_ms =
             entry
                 .lease

@@ -8,6 +8,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::feed::{PodInfo, Publisher, Replica, TopicChange, apply_policy_record};
 use kontiki_model::proxy::Policies;
+use kontiki_model::proxy::policies::Guard;
 use kontiki_wait::TIMEOUT;
 use serde_json::{Value, json};
 
@@ -276,4 +277,53 @@ fn policy_rules_follow_added_and_removed_pods() {
     let (_, client) = server.recv_from(&mut [0]).unwrap();
     server.send_to(b"!", client).unwrap();
     assert_eq!(requester.recv(&mut [0]).unwrap(), 1);
+}
+
+#[test]
+fn guard_refuses_unknown_and_closed_addresses_in_both_directions() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    let [one, two] = &net.pods;
+    let mut policies = Policies::new(IpFamily::V4);
+    let addresses = |hosts: &[u8]| hosts.iter().map(|n| [10, 244, 1, *n].into()).collect();
+    for (known, closed, is_open) in [
+        (&[3][..], &[][..], false),
+        (&[2, 3], &[], true),
+        (&[2, 3], &[2], false),
+    ] {
+        policies.update_guard(Some(Guard {
+            pod_cidrs: vec!["10.244.1.0/24".parse().unwrap()],
+            known: addresses(known),
+            closed: addresses(closed),
+        }));
+        net.apply(policies.sync_incremental().into());
+        for (from, to) in [(one, "10.244.1.3:8080"), (two, "10.244.1.2:8080")] {
+            let is_refused = from.probe(to, 1).contains("HostUnreachable");
+            assert_eq!(is_refused, !is_open, "{known:?} {closed:?} {to}");
+        }
+    }
+}
+
+#[test]
+fn flows_of_the_previous_owner_of_an_address_are_deleted() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    let mut policies = Rules::new();
+    add_pods(&mut policies);
+    set_policy(&mut policies, &json!({ "ingress": [{}] }));
+    net.apply(policies.sync_incremental().into());
+    net.pods[1].probe("10.244.1.2:8080", 1);
+    let delete = |host: u8| {
+        net.node.run(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
+            let addresses = [[10, 244, 1, host].into()];
+            let deleted = crate::host::conntrack::delete_entries_of(IpFamily::V4, &addresses);
+            runtime.unwrap().block_on(deleted).unwrap()
+        })
+    };
+    assert_eq!([9, 2, 2].map(delete), [0, 1, 0]);
 }
