@@ -1,7 +1,5 @@
 //! Node agent startup: builds the components and spawns the tasks that run alongside the sync loop.
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,9 +19,8 @@ use crate::api::object_cache::ObjectCache;
 use crate::config::NodeConfig;
 use crate::context::{NodeContext, NodeSettings, SessionState};
 use crate::faults::FaultLeases;
-use crate::host::paths::PLUGIN_DIRS;
 use crate::host::resolv_conf::ResolvConfFile;
-use crate::host::{blocking, plugin_access};
+use crate::host::{blocking, permissions, plugin_access};
 use crate::images::node_credentials::NodeCredentials;
 use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
@@ -210,20 +207,13 @@ pub(crate) async fn prepare_host(
 ) -> Result<(MachineInfo, Arc<NodeContext>), NodeError> {
     let simulated = config.runtime.is_simulated();
     let root_dir = config.root_dir();
-    let pods_dir = root_dir.join("pods");
     let context = format!("cannot create the directories in {}", root_dir.display());
     let config = config.clone();
     let client = client.clone();
     let feed = Arc::clone(feed);
     let prepare = move || {
         if !simulated {
-            std::fs::create_dir_all(&config.data_dir)?;
-            for name in PLUGIN_DIRS {
-                std::fs::create_dir_all(root_dir.join(name))?;
-            }
-            std::fs::create_dir_all(&pods_dir)?;
-            // The directory holds Secrets, so other users of the host must have no access.
-            std::fs::set_permissions(&pods_dir, Permissions::from_mode(0o700))?;
+            permissions::prepare_dirs(&root_dir)?;
         }
         let machine = MachineInfo::detect(&config);
         let ctx = Arc::new(build_context(&config, &client, feed, &machine));

@@ -3,6 +3,7 @@
 
 use std::fmt::Display;
 use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -23,12 +24,14 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
 }
 
 /// Writes a checkpoint atomically: a reader sees either the old or the new content, even after a
-/// power loss.
+/// power loss. Only the agent's user can read it.
 pub(crate) fn write(path: &Path, checkpoint: &impl Serialize) -> io::Result<()> {
     let write = || {
         std::fs::create_dir_all(path.parent().unwrap_or(path))?;
         let temp_path = path.with_extension("json~");
-        let mut file = std::fs::File::create(&temp_path)?;
+        let mut options = std::fs::OpenOptions::new();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        let mut file = options.open(&temp_path)?;
         file.write_all(&serde_json::to_vec(checkpoint)?)?;
         file.sync_all()?;
         std::fs::rename(&temp_path, path)

@@ -12,6 +12,7 @@
 //! - `sysctl`: IP forwarding, and filtering on bridges
 //! - [`mountinfo`], [`resolv_conf`]: the mount table and the resolver configuration
 //! - [`paths`]: the root directory and the data directory
+//! - `permissions`: keeps the host's other users out of those directories
 //! - `plugin_access`: mount propagation and SELinux labels of the root directory
 //! - `socket`: gRPC channels over Unix domain sockets
 //! - `ttl_cache`: a bounded cache whose entries expire
@@ -29,6 +30,7 @@ pub mod mountinfo;
 pub(crate) mod netfilter;
 pub mod netlink;
 pub mod paths;
+pub(crate) mod permissions;
 pub(crate) mod plugin_access;
 pub mod resolv_conf;
 pub(crate) mod socket;

@@ -23,6 +23,7 @@ use super::trash;
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
 use crate::host::paths::RootDir;
+use crate::host::permissions::create_private_dir;
 
 /// Maximum attempts of an update that conflicts with other writers.
 const MAX_UPDATE_ATTEMPTS: usize = 5;
@@ -79,9 +80,7 @@ pub(super) async fn provision(
 /// is durable before its existence is reported.
 fn create_pv_dir(dir: &Path) -> io::Result<()> {
     let parent = dir.parent().unwrap_or(dir);
-    std::fs::create_dir_all(parent)?;
-    // Other users of the host must not list the volumes.
-    std::fs::set_permissions(parent, std::fs::Permissions::from_mode(0o711))?;
+    create_private_dir(parent)?;
     if !dir.exists() {
         // No PV name can end with `~`.
         let temp_dir = parent.join(format!(

@@ -4,6 +4,7 @@ mod admission;
 mod containers;
 mod credential_providers;
 mod devices;
+mod directories;
 mod eviction;
 mod node_object;
 mod probing;
