@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_model::Kind;
-use kontiki_proto::cri::{AuthConfig, Image, PodSandboxConfig};
+use kontiki_proto::cri::{AuthConfig, Image};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::credential_provider::AccountCredentials;
@@ -18,7 +18,7 @@ use super::registry_auth::{matching_credentials, parse_docker_config};
 use crate::api::events::NodeEventRecorder;
 use crate::api::object_cache::ObjectCache;
 use crate::pod_spec::spec;
-use crate::runtime::{PodRuntime, RuntimeError};
+use crate::runtime::{PodRuntime, PullTarget, RuntimeError};
 
 /// Interval at which a pull checks that its pod still needs it, so that a stalled pull does not
 /// hold up others. It is long, because the pod's replacement often needs the same image.
@@ -62,7 +62,7 @@ pub(crate) struct ImagePuller<'a> {
     pub(crate) pull_records: &'a PullRecords,
     pub(crate) limiter: &'a PullLimiter,
     pub(crate) node_credentials: &'a NodeCredentials,
-    pub(crate) sandbox: Option<&'a PodSandboxConfig>,
+    pub(crate) target: &'a PullTarget,
     /// Returns whether the pod is terminating or has changed its images.
     pub(crate) is_abandoned: &'a (dyn Fn() -> bool + Sync),
 }
@@ -107,7 +107,7 @@ impl ImagePuller<'_> {
         }
         let present = self
             .runtime
-            .image_status(image)
+            .image_status_for(image, &self.target.runtime_handler)
             .await
             .map_err(|e| cannot_inspect(e.into()))?;
         let policy = policy.unwrap_or(reference::default_pull_policy(image));
@@ -273,7 +273,7 @@ impl ImagePuller<'_> {
         for (auth, outcome) in candidates {
             match self
                 .runtime
-                .pull_image(image, Some(auth), self.sandbox)
+                .pull_image(image, Some(auth), Some(self.target))
                 .await
             {
                 Ok(_) => return Ok(outcome),
@@ -287,7 +287,7 @@ impl ImagePuller<'_> {
             Some(error) => Err(error),
             None => self
                 .runtime
-                .pull_image(image, None, self.sandbox)
+                .pull_image(image, None, Some(self.target))
                 .await
                 .map(|_| PullOutcome::Anonymous),
         }

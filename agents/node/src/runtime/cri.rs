@@ -14,8 +14,8 @@ use tonic::transport::Channel;
 use super::containerd_config;
 use super::metered::MeteredChannel;
 use super::{
-    ExecOutput, ImageStore, LogSource, PodRuntime, Readiness, RuntimeError, RuntimeFeatures,
-    RuntimeFuture, label,
+    ExecOutput, ImageStore, LogSource, PodRuntime, PullTarget, Readiness, RuntimeError,
+    RuntimeFeatures, RuntimeFuture, label,
 };
 use crate::cgroups::CgroupDriver;
 use crate::host::socket;
@@ -159,11 +159,15 @@ fn image_spec(image: &str) -> Option<wire::ImageSpec> {
 fn pull_request(
     image: &str,
     auth: Option<wire::AuthConfig>,
-    sandbox: Option<&wire::PodSandboxConfig>,
+    target: Option<&PullTarget>,
 ) -> wire::PullImageRequest {
+    let sandbox = target.and_then(|target| target.sandbox.as_ref());
     let image = wire::ImageSpec {
         image: image.to_owned(),
         annotations: sandbox.map(|s| s.annotations.clone()).unwrap_or_default(),
+        runtime_handler: target
+            .map(|t| t.runtime_handler.clone())
+            .unwrap_or_default(),
         ..Default::default()
     };
     wire::PullImageRequest {
@@ -759,10 +763,23 @@ impl PodRuntime for CriRuntime {
     }
 
     fn image_status<'a>(&'a self, image: &'a str) -> RuntimeFuture<'a, Option<wire::Image>> {
+        self.image_status_for(image, "")
+    }
+
+    fn image_status_for<'a>(
+        &'a self,
+        image: &'a str,
+        runtime_handler: &'a str,
+    ) -> RuntimeFuture<'a, Option<wire::Image>> {
         Box::pin(async move {
+            let spec = wire::ImageSpec {
+                image: image.to_owned(),
+                runtime_handler: runtime_handler.to_owned(),
+                ..Default::default()
+            };
             let request = with_timeout(
                 wire::ImageStatusRequest {
-                    image: image_spec(image),
+                    image: Some(spec),
                     verbose: false,
                 },
                 READ_TIMEOUT,
@@ -781,10 +798,10 @@ impl PodRuntime for CriRuntime {
         &'a self,
         image: &'a str,
         auth: Option<wire::AuthConfig>,
-        sandbox: Option<&'a wire::PodSandboxConfig>,
+        target: Option<&'a PullTarget>,
     ) -> RuntimeFuture<'a, String> {
         Box::pin(async move {
-            let message = pull_request(image, auth, sandbox);
+            let message = pull_request(image, auth, target);
             Ok(self
                 .image_client()
                 .pull_image(with_timeout(message, PULL_TIMEOUT))
@@ -1038,11 +1055,17 @@ mod tests {
     }
 
     #[test]
-    fn pull_carries_the_sandbox_and_the_annotations_of_its_pod() {
+    fn pull_carries_the_sandbox_the_annotations_and_the_runtime_handler_of_its_pod() {
         let mut sandbox = wire::PodSandboxConfig::default();
         sandbox.annotations.insert("a".into(), "b".into());
-        let request = pull_request("x:1", None, Some(&sandbox));
-        assert_eq!(request.image.unwrap().annotations, sandbox.annotations);
+        let target = PullTarget {
+            runtime_handler: "kata".into(),
+            sandbox: Some(sandbox.clone()),
+        };
+        let request = pull_request("x:1", None, Some(&target));
+        let image = request.image.unwrap();
+        assert_eq!(image.runtime_handler, "kata");
+        assert_eq!(image.annotations, sandbox.annotations);
         assert_eq!(request.sandbox_config, Some(sandbox));
     }
 }

@@ -994,7 +994,7 @@ impl PodRuntime for HollowRuntime {
         &'a self,
         image: &'a str,
         _auth: Option<wire::AuthConfig>,
-        _sandbox: Option<&'a wire::PodSandboxConfig>,
+        _target: Option<&'a super::PullTarget>,
     ) -> RuntimeFuture<'a, String> {
         Box::pin(async move {
             self.env.sleep(self.options.pull_delay).await;

@@ -140,6 +140,15 @@ pub struct ImageStore {
     pub sandbox_image: Option<String>,
 }
 
+/// The pod for which an image is pulled. From it, runtimes choose the platform, the snapshotter and
+/// the signature policy.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PullTarget {
+    /// The handler of the pod's RuntimeClass, or an empty string for the default handler.
+    pub runtime_handler: String,
+    pub sandbox: Option<wire::PodSandboxConfig>,
+}
+
 /// Output of a command that ran in a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecOutput {
@@ -330,13 +339,22 @@ pub trait PodRuntime: Send + Sync + 'static {
     /// Returns the image, or `None` if it is not present.
     fn image_status<'a>(&'a self, image: &'a str) -> RuntimeFuture<'a, Option<wire::Image>>;
 
-    /// Pulls an image and returns its reference. From the pod's `sandbox`, runtimes choose the
-    /// snapshotter and the signature policy.
+    /// Like [`Self::image_status`], for a runtime handler, which may need another variant of the
+    /// image.
+    fn image_status_for<'a>(
+        &'a self,
+        image: &'a str,
+        _runtime_handler: &'a str,
+    ) -> RuntimeFuture<'a, Option<wire::Image>> {
+        self.image_status(image)
+    }
+
+    /// Pulls an image and returns its reference.
     fn pull_image<'a>(
         &'a self,
         image: &'a str,
         auth: Option<wire::AuthConfig>,
-        sandbox: Option<&'a wire::PodSandboxConfig>,
+        target: Option<&'a PullTarget>,
     ) -> RuntimeFuture<'a, String>;
 
     fn list_images(&self) -> RuntimeFuture<'_, Vec<wire::Image>>;

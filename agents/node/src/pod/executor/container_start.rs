@@ -305,7 +305,10 @@ impl NodeContext {
         }
         let image = self
             .runtime
-            .image_status(container.image.as_deref().unwrap_or_default())
+            .image_status_for(
+                container.image.as_deref().unwrap_or_default(),
+                &settings.runtime_handler,
+            )
             .await
             .map_err(|e| to_config_error(&e))?
             .unwrap_or_default();

@@ -7,7 +7,7 @@ use crate::images::pull::ImagePuller;
 use crate::pod::container_config::build_sandbox_config;
 use crate::pod_spec::ephemeral::find_any_container;
 use crate::pod_spec::spec;
-use crate::runtime::wire::PodSandboxConfig;
+use crate::runtime::PullTarget;
 use crate::volumes::image;
 
 impl NodeContext {
@@ -16,8 +16,9 @@ impl NodeContext {
             return Ok(());
         };
         let is_abandoned = || work.pull_interest.strong_count() == 0;
-        let sandbox = self.sandbox_config_for_pull(work).await;
-        let puller = self.image_puller(sandbox.as_deref(), &is_abandoned);
+        let target = self.pull_target(work).await;
+        let target = target.map_err(|e| step_error("CreateContainerConfigError", e))?;
+        let puller = self.image_puller(&target, &is_abandoned);
         let mounted = spec(&work.pod)
             .volumes
             .iter()
@@ -72,17 +73,22 @@ impl NodeContext {
             .map_err(StepError::from)
     }
 
-    /// Returns `None` on an error, which the start of the container then meets and reports.
-    async fn sandbox_config_for_pull(&self, work: &PodWork) -> Option<Box<PodSandboxConfig>> {
-        let settings = self.pod_settings(work).await.ok()?;
-        let attempt = work.observed.latest_sandbox()?.attempt;
-        let config = build_sandbox_config(&work.pod, attempt, &self.log_dir, &self.node, &settings);
-        config.ok().map(Box::new)
+    /// An invalid sandbox configuration is left out. The start of the container reports it.
+    async fn pull_target(&self, work: &PodWork) -> anyhow::Result<Box<PullTarget>> {
+        let settings = self.pod_settings(work).await?;
+        let sandbox = work.observed.latest_sandbox().and_then(|sandbox| {
+            let attempt = sandbox.attempt;
+            build_sandbox_config(&work.pod, attempt, &self.log_dir, &self.node, &settings).ok()
+        });
+        Ok(Box::new(PullTarget {
+            runtime_handler: settings.runtime_handler,
+            sandbox,
+        }))
     }
 
     fn image_puller<'a>(
         &'a self,
-        sandbox: Option<&'a PodSandboxConfig>,
+        target: &'a PullTarget,
         is_abandoned: &'a (dyn Fn() -> bool + Sync),
     ) -> ImagePuller<'a> {
         ImagePuller {
@@ -93,7 +99,7 @@ impl NodeContext {
             pull_records: &self.pull_records,
             limiter: &self.pull_limiter,
             node_credentials: &self.node_credentials,
-            sandbox,
+            target,
             is_abandoned,
         }
     }
