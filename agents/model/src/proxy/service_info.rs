@@ -95,6 +95,12 @@ fn source_ranges<'a>(
 }
 
 impl ServiceInfo {
+    /// Returns whether the Service has `address` only as that of a load balancer in `Proxy` mode.
+    /// kube-proxy leaves such an address alone. Here, a node serves it if it is the node's own.
+    pub(super) fn has_only_as_proxy(&self, address: IpAddr) -> bool {
+        self.load_balancer_ips.contains(&(address, false)) && !self.external_ips.contains(&address)
+    }
+
     /// Returns `None` if the Service has no cluster IP in `family` or is handled by another proxy.
     pub(super) fn from_service(service: &Service, family: IpFamily) -> Option<Self> {
         let spec = service.spec.as_ref()?;

@@ -21,6 +21,9 @@ use super::service_info::{ServiceInfo, SliceInfo};
 /// the number needed at the last full sync.
 const MAX_UNUSED_CHAINS: usize = 256;
 
+/// Who has a port that a load balancer on the node's address cannot get.
+const HOST_PROCESS: &str = "a process that listens there";
+
 /// An nftables update, and the conntrack clean-up that must follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Update {
@@ -89,6 +92,8 @@ pub struct ServiceRef {
 #[derive(Debug)]
 pub struct Proxy {
     node_network: NodeNetwork,
+    /// Where processes of the host listen.
+    host_listeners: BTreeSet<ServiceAddr>,
     services: BTreeMap<ObjectKey, ServiceInfo>,
     /// By Service, then by slice.
     slices: BTreeMap<ObjectKey, BTreeMap<ObjectKey, SliceInfo>>,
@@ -124,6 +129,7 @@ impl Proxy {
     pub fn new(node_network: NodeNetwork) -> Self {
         Self {
             node_network,
+            host_listeners: BTreeSet::new(),
             services: BTreeMap::new(),
             slices: BTreeMap::new(),
             service_by_slice: BTreeMap::new(),
@@ -159,6 +165,36 @@ impl Proxy {
             network.node_port_addresses = node_port_ips;
             self.changed.extend(self.services.keys().cloned());
         }
+    }
+
+    /// Replaces the addresses on which processes of the host listen.
+    pub fn update_host_listeners(&mut self, listeners: &BTreeSet<ServiceAddr>) {
+        if self.host_listeners != *listeners {
+            self.host_listeners.clone_from(listeners);
+            let affected = self
+                .services
+                .keys()
+                .filter(|key| !self.own_ports(key).is_empty());
+            let affected = Vec::from_iter(affected.cloned());
+            self.changed.extend(affected);
+        }
+    }
+
+    /// Returns the ports that a Service's load balancer requests on the node's own addresses.
+    pub fn own_ports(&self, key: &ObjectKey) -> BTreeSet<ServiceAddr> {
+        let Some(info) = self.services.get(key) else {
+            return BTreeSet::new();
+        };
+        let addresses = self.node_network.addresses.iter().copied();
+        let addresses = addresses.filter(|address| info.has_only_as_proxy(*address));
+        let ports_at = |address| {
+            info.ports.iter().map(move |port| ServiceAddr {
+                address,
+                protocol: port.protocol,
+                port: port.port,
+            })
+        };
+        addresses.flat_map(ports_at).collect()
     }
 
     /// Returns the keys of all known EndpointSlices if `slices` is true, or else of all known
@@ -283,14 +319,21 @@ impl Proxy {
         let slices = self.slices.get(key).into_iter().flat_map(BTreeMap::values);
         let mut wanted = backends_by_addr(info, slices, &self.node_network);
         let mut refused = Vec::from_iter(self.health_check_port_conflict(info));
-        wanted.retain(|addr, _| {
+        let own_ports = self.own_ports(key);
+        wanted.retain(|addr, backends| {
+            // A pod in the host's network can be both the listener and an endpoint.
+            let is_host_port = own_ports.contains(addr)
+                && self.host_listeners.contains(addr)
+                && !backends
+                    .endpoints()
+                    .any(|e| e == SocketAddr::new(addr.address, addr.port));
             let component = if info.cluster_ips.contains(&addr.address) {
                 // A cluster IP belongs to its Service alone, whatever the port.
                 None
             } else if info.assigned_ip == Some(addr.address) {
                 needed_everywhere_by(addr, &self.node_network)
             } else {
-                needed_by(addr, &self.node_network)
+                needed_by(addr, &self.node_network).or(is_host_port.then_some(HOST_PROCESS))
             };
             refused.extend(component.map(|component| (*addr, component)));
             component.is_none()

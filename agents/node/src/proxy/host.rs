@@ -14,6 +14,7 @@ use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::proxy::cidr::is_special;
 use kontiki_model::proxy::reserved::CLUSTER_PORTS;
 use kontiki_model::proxy::{Protocol, ServiceAddr};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::sockets::{self, Listeners};
@@ -22,6 +23,10 @@ use crate::host::blocking;
 
 /// How often the host's sockets and addresses are read.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a port stays with a process that has stopped listening, and may be restarting.
+const RESTART_GRACE: Duration = Duration::from_secs(30);
+/// From this port on, the kernel numbers the sockets of clients by default.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// How long the resolved address of a server is used.
 const RESOLVE_TTL: Duration = Duration::from_secs(600);
 
@@ -31,8 +36,10 @@ pub(super) struct HostScanner {
     /// The addresses that no Service may take: the value for `NodeNetwork::reserved`. `None` until
     /// the first scan.
     pub(super) reserved: watch::Sender<Option<BTreeSet<SocketAddr>>>,
-    /// The addresses on which processes of the host listen, with wildcards expanded.
+    /// The addresses on which processes of the host listen or have just listened, with wildcards
+    /// expanded.
     pub(super) listening: watch::Sender<BTreeSet<ServiceAddr>>,
+    last_seen: Mutex<BTreeMap<ServiceAddr, MonoTime>>,
 }
 
 #[derive(Clone, Default)]
@@ -122,6 +129,21 @@ fn reserved_addresses(
         .collect()
 }
 
+/// Returns those of the host's addresses that other machines can use.
+fn external_ips(config: &NodeConfig, addresses: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
+    let cluster = &config.network.cluster;
+    let is_external =
+        |ip: &IpAddr| !is_special(*ip) && !cluster.all_cidrs().any(|cidr| cidr.contains(ip));
+    addresses.iter().copied().filter(is_external).collect()
+}
+
+fn warn_unreadable(error: &io::Error) {
+    tracing::warn!(
+        %error,
+        "cannot read the host's sockets; port conflicts of Services may go unnoticed"
+    );
+}
+
 impl HostScanner {
     /// Scans the host periodically. Never returns.
     pub(super) async fn run(&self, config: &NodeConfig) {
@@ -131,14 +153,9 @@ impl HostScanner {
             let previous = latest.clone();
             match blocking::run(move || scan(previous)).await {
                 Ok(found) => latest = found,
-                Err(error) => {
-                    tracing::warn!(
-                        %error,
-                        "cannot read the host's sockets; port conflicts of Services may go \
-                         unnoticed"
-                    )
-                }
+                Err(error) => warn_unreadable(&error),
             }
+            self.publish_listeners(config, &latest.listeners, &latest.addresses);
             resolve_servers(config, &mut servers).await;
             self.publish(config, &latest, &servers);
             config.env.sleep(SCAN_INTERVAL).await;
@@ -146,10 +163,7 @@ impl HostScanner {
     }
 
     fn publish(&self, config: &NodeConfig, scan: &Scan, servers: &ResolvedServers) {
-        let cluster = &config.network.cluster;
-        let is_external =
-            |ip: &IpAddr| !is_special(*ip) && !cluster.all_cidrs().any(|cidr| cidr.contains(ip));
-        let local_ips: Vec<IpAddr> = scan.addresses.iter().copied().filter(is_external).collect();
+        let local_ips = external_ips(config, &scan.addresses);
         let endpoints: Vec<SocketAddr> = servers
             .values()
             .flat_map(|(_, addresses)| addresses.iter().copied())
@@ -177,8 +191,25 @@ impl HostScanner {
         self.reserved.send_if_modified(|known| {
             known.replace(reserved_addrs.clone()).as_ref() != Some(&reserved_addrs)
         });
+    }
 
-        let expanded = scan.listeners.values().flat_map(|addr| {
+    /// Reads the host's sockets now.
+    pub(super) async fn scan_listeners(&self, config: &NodeConfig) {
+        let found = blocking::run(|| Ok((sockets::list_listeners()?, sockets::local_addresses()?)));
+        match found.await {
+            Ok((listeners, addresses)) => self.publish_listeners(config, &listeners, &addresses),
+            Err(error) => warn_unreadable(&error),
+        }
+    }
+
+    fn publish_listeners(
+        &self,
+        config: &NodeConfig,
+        listeners: &Listeners,
+        addresses: &BTreeSet<IpAddr>,
+    ) {
+        let local_ips = external_ips(config, addresses);
+        let expanded = listeners.values().flat_map(|addr| {
             let covered = local_ips
                 .iter()
                 .filter(|ip| sockets::covers(addr.address, **ip));
@@ -187,7 +218,19 @@ impl HostScanner {
                 ..*addr
             })
         });
-        self.listening.send_replace(expanded.collect());
+        let now = config.env.now_mono();
+        let mut last_seen = self.last_seen.lock();
+        last_seen.retain(|addr, seen_at| {
+            let may_be_client = addr.protocol == Protocol::Udp && addr.port >= FIRST_EPHEMERAL_PORT;
+            !may_be_client && now.since(*seen_at) < RESTART_GRACE
+        });
+        last_seen.extend(expanded.map(|addr| (addr, now)));
+        let current = BTreeSet::from_iter(last_seen.keys().copied());
+        self.listening.send_if_modified(|known| {
+            let is_changed = *known != current;
+            *known = current;
+            is_changed
+        });
     }
 }
 

@@ -177,6 +177,24 @@ async fn track_host(caches: &[ServiceCache], context: &ProxyContext) {
     }
 }
 
+/// Tells a cache where the host's processes listen, and looks again before a load balancer gets a
+/// new port. Never returns.
+async fn track_listeners(config: &NodeConfig, cache: &ServiceCache, host: &HostScanner) {
+    let mut listening = host.listening.subscribe();
+    let mut checked = 0;
+    loop {
+        let listeners = listening.borrow_and_update().clone();
+        cache.update_listeners(&listeners, checked);
+        tokio::select! {
+            _ = listening.changed() => {}
+            () = cache.needs_scan.notified() => {
+                checked = cache.port_requests();
+                host.scan_listeners(config).await;
+            }
+        }
+    }
+}
+
 /// Applies the rules of one IP family, and serves its health checks. Never returns.
 async fn serve_family(
     config: &NodeConfig,
@@ -187,6 +205,7 @@ async fn serve_family(
     let checks = cache.health_checks.subscribe();
     tokio::join!(
         nftables::run_sync_loop(config, cache, "Services", sync_errors),
+        track_listeners(config, cache, &context.host),
         service_health::run(config, checks, &context.health),
         conflicts::report_conflicts(config, cache, &context.host, &context.events),
     );

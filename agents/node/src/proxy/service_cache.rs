@@ -13,7 +13,7 @@ use kontiki_client::api::{Object, key_of};
 use kontiki_client::error::ApiError;
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::proxy::rules::TABLE;
-use kontiki_model::proxy::{NodeNetwork, Proxy, Update};
+use kontiki_model::proxy::{NodeNetwork, Proxy, ServiceAddr, Update};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
@@ -36,12 +36,18 @@ struct State {
     /// Whether Services and EndpointSlices, respectively, have been listed at least once.
     listed: (bool, bool),
     trigger_times: TriggerTimes,
+    /// How often a load balancer has requested new ports on the node's address.
+    port_requests: u64,
+    /// How many of those requests came before the last scan of the host's sockets.
+    checked_port_requests: u64,
 }
 
 pub(super) struct ServiceCache {
     family: IpFamily,
     state: Mutex<State>,
     changed: Notify,
+    /// Notified when the rules wait for a scan of the host's sockets.
+    pub(super) needs_scan: Notify,
     health: Arc<ProxyHealth>,
     /// The health check responses for load balancers, matching the rules that were last applied.
     pub(super) health_checks: watch::Sender<HealthChecks>,
@@ -57,10 +63,10 @@ impl RuleSource for ServiceCache {
     }
 
     /// Returns `None` until both kinds have been listed, because the rules left by a previous agent
-    /// are better than an incomplete set.
+    /// are better than an incomplete set. Also waits until new ports have been checked.
     fn next_update(&self, full_sync: bool) -> Option<Update> {
         let mut state = self.state();
-        if state.listed != (true, true) {
+        if state.listed != (true, true) || state.checked_port_requests < state.port_requests {
             return None;
         }
         self.health.update_started(self.family);
@@ -100,8 +106,11 @@ impl ServiceCache {
                 proxy: Proxy::new(node_network),
                 listed: (false, false),
                 trigger_times: TriggerTimes::default(),
+                port_requests: 0,
+                checked_port_requests: 0,
             }),
             changed: Notify::new(),
+            needs_scan: Notify::new(),
             health,
             health_checks: watch::Sender::default(),
         }
@@ -128,6 +137,20 @@ impl ServiceCache {
         self.changed.notify_one();
     }
 
+    /// Returns the number to pass to [`Self::update_listeners`] after a scan that starts now.
+    pub(super) fn port_requests(&self) -> u64 {
+        self.state().port_requests
+    }
+
+    /// Applies a scan of the host's sockets, and wakes the sync loop.
+    pub(super) fn update_listeners(&self, listeners: &BTreeSet<ServiceAddr>, checked: u64) {
+        let mut state = self.state();
+        state.proxy.update_host_listeners(listeners);
+        state.checked_port_requests = state.checked_port_requests.max(checked);
+        drop(state);
+        self.changed.notify_one();
+    }
+
     /// Applies a reflector event and wakes the sync loop.
     pub(super) fn apply_event(&self, kind: WatchedKind, event: &ReflectorEvent) {
         let mut state = self.state();
@@ -135,7 +158,7 @@ impl ServiceCache {
             ReflectorEvent::Replace(objects) => {
                 let mut stale = state.proxy.known_keys(kind == WatchedKind::EndpointSlices);
                 for object in objects {
-                    if let Some((key, _)) = upsert(&mut state.proxy, kind, object) {
+                    if let Some((key, _)) = upsert(&mut state, kind, object) {
                         stale.remove(&key);
                     }
                 }
@@ -149,11 +172,14 @@ impl ServiceCache {
             }
             // Only watch events are timed: a list also shows changes from before the agent started.
             ReflectorEvent::Upsert(object) => {
-                if let Some((_, Some(time))) = upsert(&mut state.proxy, kind, object) {
+                if let Some((_, Some(time))) = upsert(&mut state, kind, object) {
                     state.trigger_times.add(time);
                 }
             }
             ReflectorEvent::Delete(key) => remove(&mut state.proxy, kind, key),
+        }
+        if state.checked_port_requests < state.port_requests {
+            self.needs_scan.notify_one();
         }
         drop(state);
         self.changed.notify_one();
@@ -163,14 +189,17 @@ impl ServiceCache {
 /// Adds or updates an object. Returns its key even if the object cannot be parsed as its kind, so
 /// that a relist does not remove it, and the trigger time of an EndpointSlice that changed.
 fn upsert(
-    proxy: &mut Proxy,
+    state: &mut State,
     kind: WatchedKind,
     object: &Object,
 ) -> Option<(ObjectKey, Option<WallMs>)> {
     let key = object.parse::<Value>().map(|value| key_of(&value)).ok()?;
+    let proxy = &mut state.proxy;
     let result: Result<_, ApiError> = match kind {
         WatchedKind::Services => object.parse::<Service>().map(|service| {
+            let old_ports = proxy.own_ports(&key);
             proxy.update_service(&key, Some(&service));
+            state.port_requests += u64::from(!proxy.own_ports(&key).is_subset(&old_ports));
             None
         }),
         WatchedKind::EndpointSlices => object.parse::<EndpointSlice>().map(|slice| {

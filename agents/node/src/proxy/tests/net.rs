@@ -10,7 +10,7 @@ use std::time::Duration;
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::proxy::Update;
 use kontiki_wait::blocking::until_ok;
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns, unshare};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -63,7 +63,13 @@ impl Netns {
 
     /// Replies to each TCP connection with `name` and the client's IP, for the rest of the test.
     pub(super) fn serve(&self, name: &'static str, port: u16) {
-        let listener = self.run(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap());
+        // The namespace's own thread may be running a job that does not end.
+        let netns = std::fs::File::open(format!("/proc/self/task/{}/ns/net", self.thread_id));
+        let bind = std::thread::spawn(move || {
+            setns(netns.unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap()
+        });
+        let listener = bind.join().unwrap();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let mut stream = stream.unwrap();

@@ -607,6 +607,54 @@ fn agent_protects_cluster_ports_warns_about_host_ports_and_serves_healthz() {
 }
 
 #[test]
+fn load_balancer_on_the_nodes_address_leaves_the_ports_of_host_processes_alone() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    net.node.serve("ssh", 22);
+    let (server, stop) = start_proxy(&net, NetworkConfig::default());
+    let add_service = |name: &str, cluster_ip: &str, ports: [u16; 2]| {
+        let ports = ports.map(|port| json!({ "port": port }));
+        let ingress = json!([{ "ip": "10.240.0.11", "ipMode": "Proxy" }]);
+        let service = json!({
+            "metadata": { "name": name, "namespace": "default" },
+            "spec": { "type": "LoadBalancer", "clusterIP": cluster_ip, "ports": ports },
+            "status": { "loadBalancer": { "ingress": ingress } },
+        });
+        let endpoints = endpoint_slice(name, &json!({ "port": 8080 }), &["10.244.1.2"]);
+        server.update_state(|s| {
+            s.log.extend([
+                ("services", service, false),
+                ("endpointslices", endpoints, false),
+            ])
+        });
+    };
+    let pod = responses(["one 10.244.1.1"]);
+    add_service("first", "10.96.0.5", [22, 80]);
+    wait_for_responses(&net.outside, "10.240.0.11:80", &pod);
+    assert_eq!(
+        net.outside.probe("10.240.0.11:22", 1),
+        responses(["ssh 10.240.0.1"])
+    );
+    // This process starts after the last periodic scan.
+    net.node.serve("database", 5432);
+    add_service("second", "10.96.0.6", [5432, 81]);
+    wait_for_responses(&net.outside, "10.240.0.11:81", &pod);
+    assert_eq!(
+        net.outside.probe("10.240.0.11:5432", 1),
+        responses(["database 10.240.0.1"])
+    );
+    eventually("the Service gets an event", || {
+        let state = server.state();
+        state
+            .events
+            .iter()
+            .any(|event| event.contains("PortReserved"))
+    });
+    stop.send(true).unwrap();
+}
+
+#[test]
 fn services_leave_the_packet_mark_alone() {
     let Some(net) = TestNetwork::new() else {
         return;
