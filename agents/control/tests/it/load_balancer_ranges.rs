@@ -273,6 +273,62 @@ fn address_with_local_policy_follows_ready_endpoints_and_then_terminating_ones()
     }
 }
 
+/// Creates a Service with an address that another load balancer has written.
+fn create_with_status(c: &mut Cluster, name: &str, ip: &str, overrides: Value) {
+    create(c, name, 80, overrides);
+    let status = json!({ "loadBalancer": { "ingress": [{ "ip": ip, "ipMode": "VIP" }] } });
+    c.patch(Kind::Service, name, json!({ "status": status }));
+    run_controllers(c);
+}
+
+#[test]
+fn address_that_another_load_balancer_has_left_in_the_ranges_is_adopted() {
+    let mut c = cluster(&[]);
+    c.state.settings.load_balancer.is_disabled = true;
+    create_with_status(&mut c, "old", "192.0.2.101", json!({}));
+    create_with_status(&mut c, "outside", "192.0.2.7", json!({}));
+    c.state.settings.load_balancer.is_disabled = false;
+    set_ranges(&mut c, &["192.0.2.100-192.0.2.102"]);
+    create(&mut c, "a", 80, json!({}));
+    create(&mut c, "b", 80, json!({}));
+    assert_eq!(
+        ["old", "outside", "a", "b"].map(|name| addresses(&c, name)),
+        ["192.0.2.101", "192.0.2.7", "192.0.2.100", "192.0.2.102"]
+    );
+    assert!(["n0", "n1", "n2"].contains(&holder(&c, "old").as_str()));
+}
+
+#[test]
+fn address_that_a_service_has_by_other_means_is_not_given_to_another() {
+    let mut c = cluster(&["192.0.2.100-192.0.2.102"]);
+    let external = json!({ "spec": { "type": "ClusterIP", "externalIPs": ["192.0.2.100"] } });
+    create(&mut c, "external", 80, external);
+    let with_class = json!({ "spec": { "loadBalancerClass": "example.com/other" } });
+    create_with_status(&mut c, "classed", "192.0.2.101", with_class);
+    create(&mut c, "a", 80, json!({}));
+    assert_eq!(addresses(&c, "a"), "192.0.2.102");
+    create(&mut c, "b", 80, requesting("192.0.2.100"));
+    assert_pending(&c, "b", "external has it");
+    c.patch(
+        Kind::Service,
+        "external",
+        json!({ "spec": { "externalIPs": null } }),
+    );
+    run_controllers(&mut c);
+    assert_eq!(addresses(&c, "b"), "192.0.2.100");
+}
+
+#[test]
+fn address_of_a_node_is_left_out_where_an_external_ip_has_the_port() {
+    let mut c = cluster(&[]);
+    let external = json!({ "spec": { "type": "ClusterIP", "externalIPs": ["192.0.2.11"] } });
+    create(&mut c, "external", 80, external);
+    create(&mut c, "web", 80, json!({}));
+    create(&mut c, "other", 81, json!({}));
+    assert_eq!(addresses(&c, "web"), "192.0.2.10 192.0.2.12");
+    assert_eq!(addresses(&c, "other"), "192.0.2.10 192.0.2.11 192.0.2.12");
+}
+
 #[test]
 fn services_follow_a_change_of_the_settings() {
     let mut c = cluster(&[]);

@@ -1,8 +1,9 @@
 //! Gives each Service one address of each of its IP families from the configured ranges.
 //!
 //! The statuses of the Services are the only record of what is allocated. A Service keeps its
-//! address for as long as that is valid. Requested addresses are served next, and free ones last.
-//! Within each step, the oldest Service wins.
+//! address for as long as that is valid, also one that another load balancer has left in the
+//! ranges. Requested addresses are served next, and free ones last. Within each step, the oldest
+//! Service wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,9 +12,10 @@ use k8s_openapi::api::core::v1::Service;
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 
+use super::claims::Claims;
 use super::inputs::{
-    has_local_traffic_policy, ip_families, load_balancer_ip, server_addresses, service_ports,
-    sync_failed_event,
+    has_local_traffic_policy, ingress_ips, ip_families, load_balancer_ip, server_addresses,
+    service_ports, sync_failed_event,
 };
 use crate::cluster_state::ClusterState;
 use crate::load_balancer::{LoadBalancerSettings, assignment};
@@ -155,12 +157,13 @@ struct Pool<'a> {
     servers: BTreeSet<IpAddr>,
     /// The addresses of nodes, and the network and broadcast addresses of their subnets.
     unusable: BTreeSet<IpAddr>,
+    claims: &'a Claims<'a>,
     users: BTreeMap<IpAddr, Vec<&'a Service>>,
     by_sharing_key: BTreeMap<&'a str, BTreeSet<IpAddr>>,
 }
 
 impl<'a> Pool<'a> {
-    fn new(state: &'a ClusterState, subnets: &BTreeSet<IpNet>) -> Self {
+    fn new(state: &'a ClusterState, subnets: &BTreeSet<IpNet>, claims: &'a Claims<'a>) -> Self {
         let statuses = state.nodes.all().filter_map(|node| node.status.as_ref());
         let node_addresses = statuses.flat_map(|status| status.addresses.iter().flatten());
         let node_ips = node_addresses.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
@@ -172,6 +175,7 @@ impl<'a> Pool<'a> {
             settings: &state.settings.load_balancer,
             servers: server_addresses(state),
             unusable: node_ips.chain(edges).collect(),
+            claims,
             users: BTreeMap::new(),
             by_sharing_key: BTreeMap::new(),
         }
@@ -204,15 +208,26 @@ impl<'a> Pool<'a> {
     /// Gives a Service the address that it has. What nodes report about themselves cannot take an
     /// address away.
     fn keep(&mut self, request: &mut Request<'a>) {
-        let mut current = assignment::of_service(request.service).map(|found| found.address);
-        let current = current.find(|address| IpFamily::of(*address) == request.family);
+        let service = request.service;
+        let current = ingress_ips(service).find(|ip| IpFamily::of(*ip) == request.family);
         if let Some(address) = current.filter(|ip| request.requested.is_none_or(|r| r == *ip)) {
             // If this fails, a later step finds another address or reports the cause.
-            let _ = self.take(request, address);
+            let _ = if assignment::of_service(service).any(|own| own.address == address) {
+                self.take(request, address)
+            } else {
+                self.take_usable(request, address)
+            };
         }
     }
 
     fn take_new(&mut self, request: &mut Request<'a>, address: IpAddr) -> Result<(), Refusal> {
+        for other in self.claims.others(address, request.service) {
+            check_sharing(address, request.service, other)?;
+        }
+        self.take_usable(request, address)
+    }
+
+    fn take_usable(&mut self, request: &mut Request<'a>, address: IpAddr) -> Result<(), Refusal> {
         if self.unusable.contains(&address) {
             return Err(Refusal::Unusable(address));
         }
@@ -245,6 +260,7 @@ pub(super) fn allocate<'a>(
     state: &'a ClusterState,
     subnets: &BTreeSet<IpNet>,
     services: &[&'a Service],
+    claims: &'a Claims<'a>,
     plan: &mut Plan,
 ) -> Vec<Vec<IpAddr>> {
     let settings = &state.settings.load_balancer;
@@ -264,7 +280,7 @@ pub(super) fn allocate<'a>(
             Err(refusal) => refuse(service, refusal),
         }
     }
-    let mut pool = Pool::new(state, subnets);
+    let mut pool = Pool::new(state, subnets, claims);
     requests.iter_mut().for_each(|request| pool.keep(request));
     for request in requests.iter_mut().filter(|r| r.address.is_none()) {
         if let Some(Err(refusal)) = request.requested.map(|ip| pool.take_new(request, ip)) {

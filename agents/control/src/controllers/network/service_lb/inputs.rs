@@ -13,6 +13,7 @@ use crate::controllers::network::slices::slices_of;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType};
+use crate::proxy::cidr::parse_legacy_address;
 
 /// Nodes with this label do not serve load balancer traffic.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -44,6 +45,11 @@ pub(super) fn current_ingress(service: &Service) -> &[LoadBalancerIngress] {
     balancer
         .and_then(|b| b.ingress.as_deref())
         .unwrap_or_default()
+}
+
+pub(super) fn ingress_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
+    let entries = current_ingress(service).iter();
+    entries.filter_map(|entry| parse_legacy_address(entry.ip.as_deref()?))
 }
 
 pub(super) fn service_ports(service: &Service) -> Vec<(String, i32)> {

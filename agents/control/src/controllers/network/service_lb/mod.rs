@@ -1,13 +1,15 @@
 //! The built-in load balancer for Services of type LoadBalancer. It ignores Services that have a
-//! `loadBalancerClass`, or an address from another load balancer.
+//! `loadBalancerClass`, or an address from another load balancer that is outside its own ranges.
 //!
 //! - `on_nodes`: without address ranges, Services get the addresses of the nodes.
 //! - `allocation`: with ranges, each Service gets an address of its own.
+//! - `claims`: the addresses that Services have by other means.
 //! - `holders`: chooses the node that holds such an address.
 //! - `status`: writes the result, and recognizes what this controller wrote.
 //! - `inputs`: accessors of Services and Nodes.
 
 mod allocation;
+mod claims;
 mod holders;
 mod inputs;
 mod on_nodes;
@@ -17,7 +19,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inputs::{current_ingress, has_local_traffic_policy, node_addresses, wants_load_balancer};
+use claims::Claims;
+use inputs::{
+    current_ingress, has_local_traffic_policy, ingress_ips, node_addresses, wants_load_balancer,
+};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kontiki_base::object::ObjectKey;
@@ -43,7 +48,8 @@ pub const CONTROLLER: Controller = Controller {
 fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     let is_affected = match delta {
         Delta::Service(pair) => {
-            pair.both().any(|service| is_relevant(service))
+            pair.both()
+                .any(|service| is_relevant(service) || may_claim(service))
                 && pair.changed(|s| {
                     (
                         s.spec.clone(),
@@ -100,6 +106,21 @@ fn is_relevant(service: &Service) -> bool {
     wants_load_balancer(service) || status::may_be_own(service)
 }
 
+fn may_claim(service: &Service) -> bool {
+    let external_ips = service.spec.as_ref().and_then(|s| s.external_ips.as_ref());
+    external_ips.is_some_and(|ips| !ips.is_empty()) || !current_ingress(service).is_empty()
+}
+
+/// Returns whether all addresses in the status are in the ranges. The administrator has then given
+/// this controller the addresses of the load balancer that wrote them.
+fn is_adoptable(state: &ClusterState, service: &Service) -> bool {
+    let settings = &state.settings.load_balancer;
+    let is_in_range = |ip: &_| settings.ranges.iter().any(|range| range.contains(*ip));
+    wants_load_balancer(service)
+        && !settings.is_disabled
+        && ingress_ips(service).filter(is_in_range).count() == current_ingress(service).len()
+}
+
 /// Reconciles all load balancer Services.
 pub fn reconcile(input: &Input<'_>) -> Plan {
     let state = input.state;
@@ -110,12 +131,15 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         .map(|entry| entry.address.as_str())
         .collect();
     let mut served = Vec::new();
-    for service in state.services.all().filter(|service| is_relevant(service)) {
-        if status::is_foreign(service, &node_ips) {
+    let mut claims = Claims::default();
+    for service in state.services.all() {
+        claims.add_external_ips(service);
+        if status::is_foreign(service, &node_ips) && !is_adoptable(state, service) {
+            claims.add_ingress(service);
             plan.actions.extend(status::disown(service));
         } else if wants_load_balancer(service) && !state.settings.load_balancer.is_disabled {
             served.push(service.as_ref());
-        } else {
+        } else if is_relevant(service) {
             let none = Addresses::OfNodes(Vec::new());
             plan.actions
                 .extend(status::update(service, &none, input.now));
@@ -125,7 +149,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         let created = service.metadata.creation_timestamp.as_ref();
         (created.map(meta::millis), meta::key(&service.metadata))
     });
-    let addresses = assign(state, &served, &mut plan);
+    let addresses = assign(state, &served, &claims, &mut plan);
     for (service, addresses) in served.iter().zip(&addresses) {
         plan.actions
             .extend(status::update(service, addresses, input.now));
@@ -136,13 +160,18 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
 }
 
 /// Returns the addresses of each of the `services`, which are ordered by age.
-fn assign(state: &ClusterState, services: &[&Service], plan: &mut Plan) -> Vec<Addresses> {
+fn assign(
+    state: &ClusterState,
+    services: &[&Service],
+    claims: &Claims<'_>,
+    plan: &mut Plan,
+) -> Vec<Addresses> {
     if state.settings.load_balancer.ranges.is_empty() {
-        let addresses = on_nodes::assign(state, services, plan).into_iter();
+        let addresses = on_nodes::assign(state, services, claims, plan).into_iter();
         return addresses.map(Addresses::OfNodes).collect();
     }
     let nodes = holders::Nodes::new(state);
-    let allocated = allocation::allocate(state, &nodes.subnets, services, plan);
+    let allocated = allocation::allocate(state, &nodes.subnets, services, claims, plan);
     let assignments = nodes.place(services, &allocated, plan).into_iter();
     assignments.map(Addresses::Allocated).collect()
 }

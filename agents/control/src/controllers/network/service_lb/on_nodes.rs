@@ -8,9 +8,10 @@ use k8s_openapi::api::core::v1::Service;
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::IpFamily;
 
+use super::claims::Claims;
 use super::inputs::{
-    current_ingress, has_local_traffic_policy, ip_families, load_balancer_ip, node_addresses,
-    service_ports, sync_failed_event,
+    current_ingress, has_local_traffic_policy, ingress_ips, ip_families, load_balancer_ip,
+    node_addresses, service_ports, sync_failed_event,
 };
 use crate::cluster_state::ClusterState;
 use crate::controllers::network::slices::slices_of;
@@ -28,6 +29,7 @@ const MAX_ADDRESSES: usize = 100;
 pub(super) fn assign(
     state: &ClusterState,
     services: &[&Service],
+    claims: &Claims<'_>,
     plan: &mut Plan,
 ) -> Vec<Vec<IpAddr>> {
     // Clients can reach a node behind NAT only if they are there too.
@@ -48,8 +50,25 @@ pub(super) fn assign(
             return Vec::new();
         }
         let key = meta::key(&service.metadata);
+        let mut serving = serving_addresses(state, service, &nodes);
+        // A claim cannot take an address away.
+        serving.retain(|ip| {
+            let has_port = |other: &Service| service_ports(other).iter().any(|p| ports.contains(p));
+            let other = claims
+                .others(*ip, service)
+                .into_iter()
+                .find(|s| has_port(s));
+            let Some(other) = other.filter(|_| ingress_ips(service).all(|own| own != *ip)) else {
+                return true;
+            };
+            let other = meta::key(&other.metadata);
+            let message =
+                format!("cannot use the address {ip}: Service {other} has the same port there");
+            plan.push(sync_failed_event(service, &message));
+            false
+        });
         port_owners.extend(ports.into_iter().map(|port| (port, key.clone())));
-        select_addresses(service, serving_addresses(state, service, &nodes), plan)
+        select_addresses(service, serving, plan)
     };
     services.iter().map(addresses_of).collect()
 }
