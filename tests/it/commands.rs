@@ -139,6 +139,19 @@ const FAILING_COMMANDS: &[(&[&str], i32, &[&str])] = &[
         1,
         &["127.0.0.1:1"],
     ),
+    (
+        &[
+            "agent",
+            "--name=a",
+            "--servers=https://127.0.0.1:1",
+            "--data-dir=/nowhere",
+            "--ca=a",
+            "--cert=b",
+            "--key=c",
+        ],
+        1,
+        &["no container runtime", "--cri-socket", "--simulate-pods"],
+    ),
     (&["bench", "etcd"], 2, &["--endpoints"]),
     (
         &["bench", "etcd", "--start", "--run", "nonsense"],

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::LocalBoxFuture;
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig;
@@ -34,10 +34,7 @@ const NETWORK_RETRY_DELAYS: (Duration, Duration) =
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn open_hollow_runtime(data_dir: &Path, env: Arc<dyn Env>) -> Result<HollowRuntime> {
-    tracing::warn!(
-        "pods are SIMULATED and no containers will be started: specify a container runtime with \
-         --cri-socket, or use `kontiki agent install`"
-    );
+    tracing::warn!("pods are SIMULATED and no containers will be started");
     std::fs::create_dir_all(data_dir)
         .with_context(|| format!("cannot create {}", data_dir.display()))?;
     let journal = data_dir.join(JOURNAL_FILE);
@@ -112,6 +109,14 @@ pub fn run(args: AgentArgs) -> LocalBoxFuture<'static, Result<()>> {
 }
 
 async fn run_agent(args: AgentArgs) -> Result<()> {
+    // A runtime that the agent found by itself could hold the pods of another node, and the agent
+    // would stop them as orphans.
+    ensure!(
+        args.cri_socket.is_some() || args.simulates_pods(),
+        "no container runtime is configured: specify its socket with --cri-socket, such as \
+         /run/containerd/containerd.sock, or use --simulate-pods for a node that only pretends to \
+         run pods"
+    );
     if !args.tls.installed {
         let api = load_client_config(&args.tls, args.servers.clone())?;
         let node_ip = choose_node_ip(&args, &args.servers)?;

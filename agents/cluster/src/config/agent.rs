@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, Args};
 use kontiki_node::Capacity;
 use kontiki_node::cgroups::CgroupDriver;
+use kontiki_node::runtime::hollow::JOURNAL_FILE;
 
 use super::heading;
 use super::node_policy::NodePolicyArgs;
@@ -55,10 +56,15 @@ pub struct AgentArgs {
     #[arg(help_heading = heading::NETWORK)]
     pub(crate) behind_nat: bool,
 
-    /// Socket of a CRI v1 container runtime. Without it, `kontiki agent` simulates pods and
+    /// Socket of a CRI v1 container runtime. `kontiki agent` needs this or --simulate-pods, and
     /// `kontiki agent install` looks for a runtime
     #[arg(long, value_name = "PATH", help_heading = heading::RUNTIME)]
     pub cri_socket: Option<PathBuf>,
+
+    /// Simulate pods instead of using a container runtime. No containers are started
+    #[arg(long, env = "KONTIKI_SIMULATE_PODS", conflicts_with = "cri_socket")]
+    #[arg(help_heading = heading::RUNTIME)]
+    pub(crate) simulate_pods: bool,
 
     /// Parent cgroup of all pods
     #[arg(long, value_name = "PATH", default_value = "/kubepods", help_heading = heading::RUNTIME)]
@@ -103,6 +109,22 @@ pub struct AgentArgs {
 
     #[command(flatten)]
     pub policy: NodePolicyArgs,
+}
+
+impl AgentArgs {
+    /// Returns whether the agent has been told to simulate pods.
+    ///
+    /// `agent install --simulate-pods` records that by the journal of the simulated runtime, because
+    /// 0.4.0 must be able to read the settings after a rollback. The journal also counts for the
+    /// nodes on loopback that a running `kontiki up` of 0.4.0 restarts after an upgrade.
+    pub fn simulates_pods(&self) -> bool {
+        let is_local = self.node_ip.first().is_some_and(|ip| ip.is_loopback());
+        let is_recorded = (self.tls.installed || is_local)
+            && self.data_dir.join(JOURNAL_FILE).exists()
+            // Only an agent with a container runtime creates this directory.
+            && !self.data_dir.join("pods").exists();
+        self.cri_socket.is_none() && (self.simulate_pods || is_recorded)
+    }
 }
 
 fn parse_capacity(text: &str) -> anyhow::Result<Capacity> {

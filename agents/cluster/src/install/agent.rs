@@ -13,6 +13,7 @@ use kontiki_control::cluster_network::{Backend, ClusterNetwork};
 use kontiki_control::proxy::reserved::DEFAULT_PROXY_METRICS_ADDRESS;
 use kontiki_node::runtime::PodRuntime as _;
 use kontiki_node::runtime::cri::CriRuntime;
+use kontiki_node::runtime::hollow::JOURNAL_FILE;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::tunnel::UNAVAILABLE_CONDITION;
 use serde_json::Value;
@@ -29,11 +30,14 @@ use crate::doctor::runtime::{cni_files, describe_runtime, find_runtime};
 use crate::host::address;
 use crate::host::paths::{PKI_DIR, REGISTERED_MARKER};
 
+const SIMULATE_PODS: &str = "simulate-pods";
+
 pub async fn run(
     install: AgentInstallArgs,
-    overrides: Settings,
+    mut overrides: Settings,
     parser: SettingsParser<AgentArgs>,
 ) -> Result<()> {
+    let is_told_to_simulate = overrides.remove(SIMULATE_PODS).is_some();
     let mut installer = Installer::new("agent", install.common, overrides, parser)?;
     choose_root_dir(&mut installer)?;
     if let Some(url) = installer.join.clone() {
@@ -50,8 +54,9 @@ pub async fn run(
         .service_args()?
         .policy
         .into_policy(&args.data_dir)?;
+    let simulates_pods = is_told_to_simulate || args.simulates_pods();
     match &args.cri_socket {
-        Some(_) if install.simulate_pods => bail!(
+        Some(_) if simulates_pods => bail!(
             "cannot use --simulate-pods: {} sets cri-socket",
             installer.file.path.display()
         ),
@@ -59,7 +64,7 @@ pub async fn run(
             "using container runtime {}",
             describe_runtime(socket).await?
         ),
-        None if install.simulate_pods || installer.is_reinstall => {
+        None if simulates_pods => {
             eprintln!("pods are simulated: no containers will be started")
         }
         None => {
@@ -83,6 +88,9 @@ pub async fn run(
     let network = Box::pin(check_host(&mut installer, &cert_manager)).await?;
     cert_manager.enroll(installer.token.as_ref()).await?;
     crate::client::network::save(&args.data_dir, &network)?;
+    if simulates_pods {
+        record_simulation(&mut installer, &args)?;
+    }
     installer.save()?;
     let client = Client::new(&cert_manager.api_config()?, Arc::new(SystemEnv::new()))?;
     let has_other_cni =
@@ -98,6 +106,20 @@ pub async fn run(
         check_node_ready(&client, &args.name, has_other_cni, args.behind_nat).await
     };
     installer.start_service(check_ready).await
+}
+
+/// Makes [`AgentArgs::simulates_pods`] true for the service.
+fn record_simulation(installer: &mut Installer<AgentArgs>, args: &AgentArgs) -> Result<()> {
+    let journal = args.data_dir.join(JOURNAL_FILE);
+    let created = std::fs::File::options()
+        .append(true)
+        .create(true)
+        .open(&journal);
+    created.with_context(|| format!("cannot create {}", journal.display()))?;
+    if !args.simulates_pods() {
+        installer.set(SIMULATE_PODS, true);
+    }
+    Ok(())
 }
 
 /// Gives a new node the kubelet's directory. An existing node keeps its directory, because the

@@ -123,8 +123,4 @@ pub(crate) struct RestoreArgs {
 pub struct AgentInstallArgs {
     #[command(flatten)]
     pub(crate) common: InstallArgs,
-
-    /// Simulate pods instead of using a container runtime. No containers are started
-    #[arg(long, conflicts_with = "cri_socket")]
-    pub(crate) simulate_pods: bool,
 }

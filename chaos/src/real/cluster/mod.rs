@@ -28,6 +28,7 @@ use kontiki_base::env::Env;
 use kontiki_local::host::tool;
 use kontiki_local::launch::cluster::{
     AGENT_PORT, ServerAddresses, StaticCluster, agent_flags, flag, issue_admin, server_flags,
+    simulate_pods_variable,
 };
 use kontiki_local::launch::supervisor::Process;
 use kontiki_local::nodes::StandaloneNode;
@@ -463,6 +464,8 @@ impl LocalCluster {
             flags.extend(real.is_none().then(|| "--simulate-pods".into()));
             self.install(&host, "agent", &flags).await?
         } else {
+            host.service_env_vars
+                .extend(real.is_none().then(simulate_pods_variable));
             let cluster = self.without_install()?;
             [cluster.agent_command(&name, listen.ip(), &name)?, flags].concat()
         };

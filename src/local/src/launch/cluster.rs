@@ -91,6 +91,12 @@ pub fn agent_flags(name: &str, data_dir: &Path, listen: SocketAddr, ips: &[IpAdd
     ]
 }
 
+/// Returns the environment variable that makes an agent simulate pods. Earlier releases, which
+/// simulate them unless they have a runtime, would refuse the flag.
+pub fn simulate_pods_variable() -> (String, String) {
+    ("KONTIKI_SIMULATE_PODS".into(), "true".into())
+}
+
 /// Returns the administrator's client certificate, `admin.crt`, and issues it if necessary.
 pub fn issue_admin(ca: &LocalCa) -> Result<CertFiles> {
     let subject = Subject {

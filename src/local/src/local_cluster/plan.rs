@@ -10,7 +10,9 @@ use kontiki_machinery::cidr::IpFamily;
 use super::args::UpArgs;
 use super::layout::{Layout, Node, Sandbox, Server, State};
 use super::node_pool::SpareNode;
-use crate::launch::cluster::{StaticCluster, agent_flags, flag, server_flags};
+use crate::launch::cluster::{
+    StaticCluster, agent_flags, flag, server_flags, simulate_pods_variable,
+};
 use crate::launch::supervisor::ProcessSpec;
 use crate::nodes::Testbed;
 
@@ -144,7 +146,10 @@ impl<'a> Planner<'a> {
             command = real.enter(command);
         }
         let log = self.layout.log_file(&node.name);
-        Ok(ProcessSpec::new(&node.name, command, log))
+        let mut spec = ProcessSpec::new(&node.name, command, log);
+        spec.env_vars
+            .extend(self.testbed.is_none().then(simulate_pods_variable));
+        Ok(spec)
     }
 }
 
