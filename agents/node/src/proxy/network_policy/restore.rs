@@ -36,6 +36,9 @@ fn canaries(config: &NodeConfig) -> Vec<Canary> {
 
 /// Returns the pods that have a sandbox with an address, by UID.
 async fn running_pods(config: &NodeConfig) -> Result<Vec<(String, LocalPod)>, RuntimeError> {
+    let containers = config.runtime.list_containers(None).await?.into_iter();
+    let started = containers.filter(|c| c.state() != wire::ContainerState::ContainerCreated);
+    let started = BTreeSet::from_iter(started.map(|container| container.pod_sandbox_id));
     let mut pods = Vec::new();
     for sandbox in config.runtime.list_sandboxes(None).await? {
         let is_ready = sandbox.state() == wire::PodSandboxState::SandboxReady;
@@ -54,7 +57,7 @@ async fn running_pods(config: &NodeConfig) -> Result<Vec<(String, LocalPod)>, Ru
             api_uid: (!is_static).then(|| uid.clone()),
             is_static,
             addresses: Vec::from_iter(ips.filter(|ip| config.node_ips().all(|own| own != *ip))),
-            has_started: true,
+            has_started: started.contains(&sandbox.id),
             subject: None,
         };
         pods.extend((!pod.addresses.is_empty()).then(|| (uid.clone(), pod)));
