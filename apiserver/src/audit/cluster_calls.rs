@@ -23,6 +23,8 @@ fn operation(service: &str, method: &str) -> Option<[&'static str; 3]> {
         (MACHINES, "CreateToken") => ["create", "tokens", ""],
         (MACHINES, "RevokeToken") => ["delete", "tokens", ""],
         (MACHINES, "Rotate") => ["update", "certificateauthorities", ""],
+        (MACHINES, "GetClusterKey") => ["get", "clusterkeys", ""],
+        (MACHINES, "ChangeClusterKey") => ["update", "clusterkeys", ""],
         (MACHINES, "Supersede") => ["update", "epochs", ""],
         (UPGRADES, "GetUpgrade") => ["get", "upgrades", ""],
         (UPGRADES, "CreateUpgrade") => ["create", "upgrades", ""],

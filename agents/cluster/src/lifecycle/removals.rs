@@ -10,15 +10,12 @@ use kontiki_proto::revocation::key_id;
 use kontiki_store::snapshot::entries::{Entries, Entry};
 
 use super::records::{
-    EPOCH_KEY, IDENTITIES_PREFIX, IdentityRecord, REVOKED_KEYS_PREFIX, REVOKED_PREFIX,
+    EPOCH_KEY, IDENTITIES_PREFIX, IdentityRecord, REMOVED_LOGINS_PREFIX, REVOKED_KEYS_PREFIX,
+    REVOKED_PREFIX,
 };
 
 /// The prefixes of the records that only ever take access away.
-const REVOCATIONS: [&str; 3] = [
-    REVOKED_PREFIX,
-    REVOKED_KEYS_PREFIX,
-    "/kontiki/removed-logins/",
-];
+const REVOCATIONS: [&str; 3] = [REVOKED_PREFIX, REVOKED_KEYS_PREFIX, REMOVED_LOGINS_PREFIX];
 /// The signing keys of service account tokens, which are revoked by deleting them.
 const TOKEN_KEYS_PREFIX: &str = "/registry/tokenkeys/";
 
