@@ -792,3 +792,32 @@ fn loopback_filter_exempts_redirected_connections() {
     let filter = rules.lines().find(|rule| rule.contains("127.0.0.0/8"));
     assert!(filter.unwrap().contains("dnat == 0"), "{rules}");
 }
+
+#[test]
+fn load_balancer_keeps_its_port_while_its_own_host_network_pod_restarts() {
+    let addr = ServiceAddr {
+        address: IpAddr::from([192, 0, 2, 1]),
+        protocol: Protocol::Tcp,
+        port: 80,
+    };
+    let ingress = json!([{ "ip": "192.0.2.1", "ipMode": "Proxy" }]);
+    let service = service(&json!({
+        "spec": { "type": "LoadBalancer" },
+        "status": { "loadBalancer": { "ingress": ingress } },
+    }));
+    let mut proxy = Proxy::new(node_config());
+    proxy.update_service(&key("web"), Some(&service));
+    let mut is_served = |listeners: &[ServiceAddr], endpoints: &[&str]| {
+        proxy.update_host_listeners(&listeners.iter().copied().collect());
+        let slice = slice(&json!({ "name": "http", "port": 80 }), endpoints);
+        proxy.update_slice(&key("web-1"), Some(&slice));
+        proxy.sync_incremental();
+        proxy.refused().is_empty()
+    };
+    let remote = "192.0.2.2 n2";
+    assert!(is_served(&[addr], &["192.0.2.1 n1", remote]));
+    assert!(is_served(&[addr], &["192.0.2.1 n1 unready", remote]));
+    assert!(is_served(&[addr], &[remote]));
+    assert!(is_served(&[], &[remote]));
+    assert!(!is_served(&[addr], &[remote]), "this is another process");
+}

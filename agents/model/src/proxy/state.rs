@@ -94,6 +94,9 @@ pub struct Proxy {
     node_network: NodeNetwork,
     /// Where processes of the host listen.
     host_listeners: BTreeSet<ServiceAddr>,
+    /// Those of `host_listeners` that are pods of a Service in the host's network. Such a pod leaves
+    /// the endpoints while it is replaced.
+    endpoint_listeners: BTreeSet<ServiceAddr>,
     services: BTreeMap<ObjectKey, ServiceInfo>,
     /// By Service, then by slice.
     slices: BTreeMap<ObjectKey, BTreeMap<ObjectKey, SliceInfo>>,
@@ -130,6 +133,7 @@ impl Proxy {
         Self {
             node_network,
             host_listeners: BTreeSet::new(),
+            endpoint_listeners: BTreeSet::new(),
             services: BTreeMap::new(),
             slices: BTreeMap::new(),
             service_by_slice: BTreeMap::new(),
@@ -171,6 +175,7 @@ impl Proxy {
     pub fn update_host_listeners(&mut self, listeners: &BTreeSet<ServiceAddr>) {
         if self.host_listeners != *listeners {
             self.host_listeners.clone_from(listeners);
+            self.endpoint_listeners.retain(|a| listeners.contains(a));
             let affected = self
                 .services
                 .keys()
@@ -317,16 +322,23 @@ impl Proxy {
             return BTreeMap::new();
         };
         let slices = self.slices.get(key).into_iter().flat_map(BTreeMap::values);
-        let mut wanted = backends_by_addr(info, slices, &self.node_network);
+        let mut wanted = backends_by_addr(info, slices.clone(), &self.node_network);
         let mut refused = Vec::from_iter(self.health_check_port_conflict(info));
         let own_ports = self.own_ports(key);
-        wanted.retain(|addr, backends| {
-            // A pod in the host's network can be both the listener and an endpoint.
+        let is_endpoint = |addr: &&ServiceAddr| {
+            slices.clone().any(|slice| {
+                let mut ports = slice.ports.iter();
+                ports.any(|(_, protocol, port)| (*protocol, *port) == (addr.protocol, addr.port))
+                    && slice.endpoints.iter().any(|e| e.address == addr.address)
+            })
+        };
+        let listening = own_ports.intersection(&self.host_listeners);
+        self.endpoint_listeners
+            .extend(listening.filter(is_endpoint));
+        wanted.retain(|addr, _| {
             let is_host_port = own_ports.contains(addr)
                 && self.host_listeners.contains(addr)
-                && !backends
-                    .endpoints()
-                    .any(|e| e == SocketAddr::new(addr.address, addr.port));
+                && !self.endpoint_listeners.contains(addr);
             let component = if info.cluster_ips.contains(&addr.address) {
                 // A cluster IP belongs to its Service alone, whatever the port.
                 None
