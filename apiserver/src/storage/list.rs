@@ -252,6 +252,16 @@ impl ContinueToken {
         Bytes::from(key).max(selection.key_prefix())
     }
 
+    /// Returns the 410 whose token continues the list at the latest revision.
+    pub(crate) fn expired(&self) -> Status {
+        let latest = Self {
+            revision: None,
+            listed_at: None,
+            ..self.clone()
+        };
+        Status::continue_expired(latest.encode())
+    }
+
     /// Encodes the token for `metadata.continue`.
     pub(crate) fn encode(&self) -> String {
         let rv = self.revision.map_or(-1, Revision::get);
@@ -417,14 +427,7 @@ impl Storage {
                     .revision
                     .is_some_and(|revision| revision < self.watch_cache.applied_revision())
             {
-                return Err(Status::continue_expired(
-                    ContinueToken {
-                        revision: None,
-                        listed_at: None,
-                        ..token.clone()
-                    }
-                    .encode(),
-                ));
+                return Err(token.expired());
             }
             return Ok(ListSource::Store(token.revision.unwrap_or(Revision::ZERO)));
         }

@@ -7,8 +7,8 @@
 //! - A namespace can be deleted and created again for another tenant. Permissions within a namespace
 //!   therefore reach back only to its creation.
 
-use kontiki_base::Revision;
 use kontiki_base::kv::Consistency;
+use kontiki_base::{Code, Revision};
 use kontiki_registry::authz::{self, User};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
@@ -53,13 +53,14 @@ impl Verbs {
         verb: &str,
         list: &ListRequest,
     ) -> Result<()> {
-        match list.exact_revision() {
-            Some(revision) => {
-                self.check_selection(user, verb, &list.selection, revision)
-                    .await
-            }
-            None => Ok(()),
-        }
+        let Some(revision) = list.exact_revision() else {
+            return Ok(());
+        };
+        let checked = self.check_selection(user, verb, &list.selection, revision);
+        checked.await.map_err(|status| match &list.continue_token {
+            Some(token) if status.code == Code::Compacted => token.expired(),
+            _ => status,
+        })
     }
 
     pub(crate) async fn check_watch_start(
@@ -68,12 +69,21 @@ impl Verbs {
         selection: &Selection,
         start: WatchStart,
     ) -> Result<()> {
-        match start {
-            WatchStart::After(revision) | WatchStart::Resume(revision) => {
-                self.check_selection(user, "watch", selection, revision)
-                    .await
-            }
-            WatchStart::InitialEvents(_) | WatchStart::Now => Ok(()),
+        let (WatchStart::After(revision) | WatchStart::Resume(revision)) = start else {
+            return Ok(());
+        };
+        let checked = self.check_selection(user, "watch", selection, revision);
+        let Err(refusal) = checked.await else {
+            return Ok(());
+        };
+        // Clients get an object and watch from its version, however old. That shows no past.
+        let Some(name) = selection.fields.exact_name() else {
+            return Err(refusal);
+        };
+        let target = Target::new(&selection.resource_type, &selection.namespace, name);
+        match Box::pin(self.storage.read_stored(&target)).await? {
+            Some(stored) if stored.mod_revision <= revision => Ok(()),
+            _ => Err(refusal),
         }
     }
 

@@ -600,6 +600,46 @@ async fn permission_reaches_back_only_to_when_it_was_granted() {
 }
 
 #[tokio::test]
+async fn new_user_can_watch_an_unchanged_object_from_its_version_and_continue_a_list() {
+    let server = start(&LocalKv::new(), A_DAY).await;
+    let old = rv(&server.must_create(CONFIG_MAPS, config_map("a", "1")).await);
+    server.must_create(CONFIG_MAPS, config_map("b", "1")).await;
+    let (_, page) = server.get(&format!("{CONFIG_MAPS}?limit=1")).await;
+    for verb in ["list", "watch"] {
+        server
+            .grant_permission("eve", verb, "", "configmaps", &[])
+            .await;
+    }
+    let get = async |query: String| {
+        let path = format!("{CONFIG_MAPS}?{query}");
+        server
+            .send_as("eve", Method::GET, &path, Value::Null)
+            .await
+            .1
+    };
+    let is_expired = async |name: &str| {
+        let selector = format!("fieldSelector=metadata.name%3D{name}");
+        let event = get(format!(
+            "watch=1&timeoutSeconds=1&resourceVersion={old}&{selector}"
+        ))
+        .await;
+        event["code"] == 410 || event["object"]["code"] == 410
+    };
+    assert_eq!(
+        [is_expired("a").await, is_expired("b").await],
+        [false, true]
+    );
+
+    let next = async |page: &Value| {
+        let token = page["metadata"]["continue"].as_str().unwrap();
+        get(format!("limit=1&continue={token}")).await
+    };
+    let expired = next(&page).await;
+    assert_eq!(expired["code"], 410);
+    assert_eq!(next(&expired).await["items"][0]["metadata"]["name"], "b");
+}
+
+#[tokio::test]
 async fn earlier_contents_of_secrets_need_the_verb_history() {
     let server = start(&LocalKv::new(), A_DAY).await;
     let grant = async |verb| {
