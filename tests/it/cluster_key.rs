@@ -296,3 +296,30 @@ fn backup_whose_key_is_lost_restores_everything_else() {
     c1.install(&restore).expect_ok();
     check_secret(&c1);
 }
+
+#[test]
+fn restore_does_not_return_to_a_replaced_recovery_key_unasked() {
+    if !have("kubectl") {
+        return;
+    }
+    let [mut c1, mut restored] = machines(85, ["c1", "restored"]);
+    let leaked = save_new_recovery_key(&c1);
+    c1.install(&format!("kontiki server install {WITH_KEY}"))
+        .expect_ok();
+    let before = wait_until_shipped(&c1);
+    save_new_recovery_key(&c1);
+    change_key(&c1, &format!("rotate --new-recovery-key {WITH_KEY}"));
+    wait_until_shipped(&c1);
+    c1.kill();
+
+    let backups = c1.file("var/lib/kontiki/server/backups");
+    let restore = format!("kontiki server install --restore {backups} --at {before} {WITH_KEY}");
+    fs::write(restored.file("recovery.key"), leaked).unwrap();
+    assert_fails_with(
+        restored.install(&restore),
+        "new recovery key since this backup",
+    );
+    restored
+        .install(&format!("{restore} --ignore-preflight-errors encryption"))
+        .expect_ok();
+}

@@ -14,12 +14,18 @@ use kontiki_store::snapshot::entries::Entries;
 use kontiki_store::snapshot::location::SnapshotLocation;
 
 use crate::backup::restore::RestoreSource;
+use crate::lifecycle::removals::SYSTEM_NAMESPACE_KEY;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The store keeps the number that identifies a cluster's backups here.
 const IDENTITY_KEY: &[u8] = b"/kontiki/backup-identity";
 /// The prefixes of the keys that are read from the later state.
-const NEEDED: [&str; 3] = ["/kontiki/", "/registry/cakeys/", "/registry/tokenkeys/"];
+const NEEDED: [&str; 4] = [
+    "/kontiki/",
+    "/registry/cakeys/",
+    "/registry/tokenkeys/",
+    SYSTEM_NAMESPACE_KEY,
+];
 
 fn cluster_of(state: &Entries) -> Option<u64> {
     let identity: serde_json::Value =

@@ -126,6 +126,9 @@ impl Restore {
         let locations = later_backups::locations(location, flags.at, own_backups.transpose()?);
         let revision = source.revision()?;
         let later = later_backups::find(&locations, &entries, revision, &later_download).await;
+        if !is_key_lost {
+            ensure_latest_key(&entries, later.as_ref(), key, &args)?;
+        }
         let cluster_keys = match open_latest_cluster_keys(&entries, later.as_ref(), key, &args) {
             // A snapshot that is not from an installed cluster becomes a new one.
             Ok(None) if stored_cas.is_none() => Some(key.new_cluster_key()?),
@@ -145,6 +148,9 @@ impl Restore {
         if let Some(later) = &later {
             let carried = removals::carry_over(&mut entries, revision, later)?;
             is_changed |= carried.is_changed;
+            if carried.token_keys > 0 {
+                report("service account tokens were revoked after the backup, and stay invalid");
+            }
             if !carried.names.is_empty() {
                 let names = carried.names.join(", ");
                 report(&format!(
@@ -217,6 +223,23 @@ fn open_cluster_keys(
     let pki_dir = args.member.data_dir.join(PKI_DIR);
     let record = key_record(entries)?;
     record.map(|it| key.open(&it, &pki_dir)).transpose()
+}
+
+/// Fails if the restored cluster would return to keys that it has since replaced, perhaps because
+/// they had leaked, or to having none.
+fn ensure_latest_key(
+    entries: &Entries,
+    later: Option<&Entries>,
+    key: &OperatorKey,
+    args: &ServerArgs,
+) -> Result<()> {
+    match later.map(|later| open_cluster_keys(later, key, args)) {
+        Some(Err(error)) if open_cluster_keys(entries, key, args).is_ok() => Err(error.context(
+            "the cluster has got a new recovery key since this backup. Nothing was written. Give \
+             that key, or return to the earlier state with --ignore-preflight-errors encryption",
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Prefers the keys of the `later` state, because the earlier ones may have been replaced after a

@@ -11,13 +11,23 @@ use kontiki_store::snapshot::entries::{Entries, Entry};
 
 use super::records::{
     EPOCH_KEY, IDENTITIES_PREFIX, IdentityRecord, REMOVED_LOGINS_PREFIX, REVOKED_KEYS_PREFIX,
-    REVOKED_PREFIX,
+    REVOKED_PREFIX, ROTATION_GOAL_KEY,
 };
 
 /// The prefixes of the records that only ever take access away.
-const REVOCATIONS: [&str; 3] = [REVOKED_PREFIX, REVOKED_KEYS_PREFIX, REMOVED_LOGINS_PREFIX];
+const REVOCATIONS: [&str; 5] = [
+    REVOKED_PREFIX,
+    REVOKED_KEYS_PREFIX,
+    REMOVED_LOGINS_PREFIX,
+    REVOKED_TOKEN_KEYS_PREFIX,
+    ROTATION_GOAL_KEY,
+];
 /// The signing keys of service account tokens, which are revoked by deleting them.
 const TOKEN_KEYS_PREFIX: &str = "/registry/tokenkeys/";
+/// Followed by the name of a signing key that a restore has dropped, for the next restore.
+const REVOKED_TOKEN_KEYS_PREFIX: &str = "/kontiki/revoked-token-keys/";
+/// It gets another UID if all objects are deleted.
+pub(crate) const SYSTEM_NAMESPACE_KEY: &str = "/registry/namespaces/kube-system";
 
 /// What [`carry_over`] has done.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -25,11 +35,36 @@ pub(crate) struct Carried {
     pub(crate) is_changed: bool,
     /// The nodes and logins that stay removed.
     pub(crate) names: Vec<String>,
+    /// The number of signing keys that stay revoked.
+    pub(crate) token_keys: usize,
 }
 
 fn identity_key(entry: &Entry) -> Result<String> {
     let record: IdentityRecord = serde_json::from_slice(&entry.value)?;
     Ok(key_id(&STANDARD.decode(record.key)?))
+}
+
+fn system_namespace_uid(state: &Entries) -> Option<String> {
+    let stored = &state.get(SYSTEM_NAMESPACE_KEY.as_bytes())?.value;
+    let namespace: serde_json::Value = serde_json::from_slice(stored).ok()?;
+    namespace["metadata"]["uid"].as_str().map(str::to_owned)
+}
+
+/// Returns the names of the signing keys in `restored` that were revoked afterwards.
+fn revoked_token_keys(restored: &Entries, later: &Entries, is_continuous: bool) -> Vec<String> {
+    // Keys that were lost with all objects were not revoked: the restore is meant to undo that.
+    let is_intact = is_continuous && system_namespace_uid(restored) == system_namespace_uid(later);
+    let is_revoked = |name: &String| {
+        let has = |prefix: &str| later.contains_key(format!("{prefix}{name}").as_bytes());
+        // The regular rotation keeps the public half of a key, for the tokens that it has signed.
+        let retired = format!("{TOKEN_KEYS_PREFIX}retired.{name}.");
+        let is_retired = later.keys().any(|key| key.starts_with(retired.as_bytes()));
+        has(REVOKED_TOKEN_KEYS_PREFIX) || is_intact && !has(TOKEN_KEYS_PREFIX) && !is_retired
+    };
+    let keys = restored.keys();
+    let names = keys.filter_map(|key| key.strip_prefix(TOKEN_KEYS_PREFIX.as_bytes()));
+    let names = names.map(|name| String::from_utf8_lossy(name).into_owned());
+    names.filter(is_revoked).collect()
 }
 
 /// Applies to `restored`, the state at `revision`, the removals that a `later` state of the same
@@ -66,14 +101,18 @@ pub(crate) fn carry_over(
                 carried.names.push(name.into());
                 removed.push(key.clone());
             }
-        } else if key.starts_with(TOKEN_KEYS_PREFIX.as_bytes())
-            && is_continuous
-            && !later.contains_key(key)
-        {
-            removed.push(key.clone());
         }
     }
-    carried.is_changed |= !removed.is_empty();
+    for name in revoked_token_keys(restored, later, is_continuous) {
+        restored.remove(format!("{TOKEN_KEYS_PREFIX}{name}").as_bytes());
+        let record = Entry {
+            stamp: None,
+            value: "true".into(),
+        };
+        restored.insert(format!("{REVOKED_TOKEN_KEYS_PREFIX}{name}").into(), record);
+        carried.token_keys += 1;
+    }
+    carried.is_changed |= !removed.is_empty() || carried.token_keys > 0;
     restored.retain(|key, _| removed.binary_search(key).is_err());
     Ok(carried)
 }
@@ -95,6 +134,38 @@ mod tests {
     }
 
     #[test]
+    fn signing_key_is_dropped_only_if_it_was_revoked() {
+        const KEY: &str = "/registry/tokenkeys/0000000001";
+        let namespace = (
+            "/registry/namespaces/kube-system",
+            r#"{"metadata":{"uid":"a"}}"#,
+        );
+        let restore = |later: &Entries| {
+            let mut restored = state(&[(KEY, ""), namespace]);
+            carry_over(&mut restored, Revision::ZERO, later).unwrap();
+            restored
+        };
+        let has_key = |state: &Entries| state.contains_key(KEY.as_bytes());
+        let wiped = (namespace.0, r#"{"metadata":{"uid":"b"}}"#);
+        assert!(has_key(&restore(&state(&[wiped]))));
+        let retired = ("/registry/tokenkeys/retired.0000000001.id", "");
+        assert!(has_key(&restore(&state(&[namespace, retired]))));
+
+        let mut first = restore(&state(&[namespace]));
+        assert!(!has_key(&first));
+        first.extend(state(&[(EPOCH_KEY, "5")]));
+        assert!(!has_key(&restore(&first)));
+    }
+
+    #[test]
+    fn later_ca_rotation_continues() {
+        let mut restored = state(&[("/kontiki/rotation", "0")]);
+        let later = state(&[("/kontiki/rotation", "3")]);
+        carry_over(&mut restored, Revision::ZERO, &later).unwrap();
+        assert_eq!(restored[b"/kontiki/rotation".as_slice()].value, "3");
+    }
+
+    #[test]
     fn missing_record_is_a_removal_unless_another_restore_lies_between() {
         let earlier = state(&[
             ("/kontiki/holders/agent/gone", "AAAA"),
@@ -112,7 +183,14 @@ mod tests {
         let carried = carry_over(&mut restored, Revision::ZERO, &later).unwrap();
         assert_eq!(carried.names, ["gone", "rejoined"]);
         let keys = Vec::from_iter(restored.keys().cloned());
-        assert_eq!(keys, ["/kontiki/holders/agent/kept", "/kontiki/revoked/7"]);
+        assert_eq!(
+            keys,
+            [
+                "/kontiki/holders/agent/kept",
+                "/kontiki/revoked-token-keys/1",
+                "/kontiki/revoked/7"
+            ]
+        );
 
         let revoked = format!("{REVOKED_KEYS_PREFIX}{}", key_id(&[0; 3]));
         later.extend(state(&[(EPOCH_KEY, "5"), (&revoked, "{}")]));
