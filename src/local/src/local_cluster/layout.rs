@@ -358,24 +358,25 @@ impl State {
     }
 
     /// Checks that an existing cluster can bind its ports again. They cannot change, because
-    /// members and clients have saved them.
-    pub(crate) fn ensure_ports_are_free(&self) -> Result<()> {
+    /// members and clients have saved them. No other port is picked from among them while the
+    /// returned listeners are open.
+    pub(crate) fn ensure_ports_are_free(&self) -> Result<Vec<TcpListener>> {
         let mut required = vec![("load balancer", self.forward.port())];
         required.extend(
             self.servers
                 .iter()
                 .flat_map(|s| [s.api, s.client, s.peer].map(|port| (s.name.as_str(), port))),
         );
-        for (owner, port) in required {
-            if let Err(e) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-                bail!(
+        let bind = |(owner, port): (&str, u16)| {
+            TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|e| {
+                anyhow::anyhow!(
                     "cannot bind port {port} of this cluster ({owner}): {e}. Find the process \
                      that uses it with `ss -ltnp sport = :{port}` and stop it, or start another \
                      cluster with `--data-dir`"
-                );
-            }
-        }
-        Ok(())
+                )
+            })
+        };
+        required.into_iter().map(bind).collect()
     }
 
     /// Returns the name and PID of every child process.

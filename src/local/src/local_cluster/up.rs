@@ -100,7 +100,7 @@ async fn prepare(args: &UpArgs, layout: &Layout) -> Result<State> {
     let mut state = match previous {
         // The servers of an existing cluster are Raft voters, so their number cannot change.
         Some(existing) if existing.servers.len() == usize::from(args.servers) => {
-            existing.ensure_ports_are_free()?;
+            let _held = existing.ensure_ports_are_free()?;
             let nodes = State::plan_with(0, node_count, runtime, args.any_ports)?.nodes;
             State {
                 nodes,
