@@ -39,13 +39,8 @@ struct Stopped(String);
 
 impl Stopped {
     fn new(pid: String) -> Self {
-        assert!(
-            Command::new("kill")
-                .args(["-STOP", &pid])
-                .status()
-                .unwrap()
-                .success()
-        );
+        let status = Command::new("kill").args(["-STOP", &pid]).status();
+        assert!(status.is_ok_and(|status| status.success()));
         Self(pid)
     }
 }

@@ -51,7 +51,7 @@ async function readTimeline(elections) {
   }
   const { since, logs } = timeline;
   const page = await extend(logs, "/history", { namespace, since }, changeEntry);
-  await extend(logs, "/api/v1/nodes", { history: true, since }, nodeEntry).catch(ignoreForbidden);
+  await extend(logs, "/api/v1/nodes", { history: true, routine: true, since }, nodeEntry).catch(ignoreForbidden);
   for (const kind of [...view.kinds.values()].filter(kind => kind.group === "chaos.kontiki.dev")) {
     await extend(logs, pathOf(kind, namespace), { history: true, routine: true, since }, experimentEntry).catch(ignoreForbidden);
   }
