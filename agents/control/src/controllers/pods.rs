@@ -131,12 +131,21 @@ pub(crate) fn conditions_with(
 
 /// Deletes a pod with a grace period of zero, without waiting for its node.
 pub(crate) fn force_delete(pod: &Pod, preconditions: Vec<Precondition>) -> Action {
+    delete(pod, Some(0), preconditions)
+}
+
+/// Deletes a pod. A grace period of `None` is the pod's own.
+pub(crate) fn delete(
+    pod: &Pod,
+    grace_period_seconds: Option<i64>,
+    preconditions: Vec<Precondition>,
+) -> Action {
     Action::Delete {
         kind: Kind::Pod,
         key: meta::key(&pod.metadata),
         uid: meta::uid(&pod.metadata),
         expected_revision: None,
-        grace_period_seconds: Some(0),
+        grace_period_seconds,
         propagation: None,
         preconditions,
     }

@@ -138,7 +138,7 @@ pub(super) fn leader_may_be_at_fault(state: &ClusterState, node: &Node) -> bool 
     state.silence.is_total() || state.node_silence(node).is_some_and(may_still_return)
 }
 
-/// Returns whether the leader has listened for longer than `grace` without hearing the node.
+/// Returns whether the leader has received no heartbeat from the node for longer than `grace`.
 pub(super) fn is_silent_for(state: &ClusterState, node: &Node, grace: Duration) -> bool {
     let Some(liveness) = state.liveness.get(meta::name(&node.metadata)) else {
         return false;
@@ -444,17 +444,7 @@ fn mark_unknown(node: &Node, now: WallMs, plan: &mut Plan) -> bool {
         }
     }
     if changed {
-        plan.push(Action::Patch {
-            kind: Kind::Node,
-            key: meta::key(&node.metadata),
-            patch_type: PatchType::Merge,
-            patch: json!({
-                "metadata": meta::optimistic_lock(&node.metadata),
-                "status": { "conditions": conditions },
-            }),
-            subresource: "status",
-            preconditions: Vec::new(),
-        });
+        plan.push(conditions_patch(node, &conditions));
         plan.push(not_ready_event(
             node,
             format!(
@@ -464,6 +454,21 @@ fn mark_unknown(node: &Node, now: WallMs, plan: &mut Plan) -> bool {
         ));
     }
     changed
+}
+
+/// Replaces the conditions of this version of the node.
+pub(super) fn conditions_patch(node: &Node, conditions: &[NodeCondition]) -> Action {
+    Action::Patch {
+        kind: Kind::Node,
+        key: meta::key(&node.metadata),
+        patch_type: PatchType::Merge,
+        patch: json!({
+            "metadata": meta::optimistic_lock(&node.metadata),
+            "status": { "conditions": conditions },
+        }),
+        subresource: "status",
+        preconditions: Vec::new(),
+    }
 }
 
 fn not_ready_event(node: &Node, message: String) -> Action {

@@ -16,7 +16,7 @@ use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::controllers::pod_replacement::Reachability;
-use crate::controllers::pods::{conditions_with, force_delete, status_patch};
+use crate::controllers::pods::{conditions_with, delete, force_delete, status_patch};
 use crate::failover::FailoverLease;
 use crate::kind::Kind;
 use crate::meta;
@@ -172,15 +172,7 @@ fn gc_orphaned(pod: &Pod, node_name: &str, input: &Input<'_>, plan: &mut Plan) {
     // The machine may still run the pod. Either its agent or the end of the lease terminates it.
     if FailoverLease::from_pod(pod).is_some() && !meta::is_terminal(pod) {
         if !meta::is_deleting(&pod.metadata) {
-            plan.push(Action::Delete {
-                kind: Kind::Pod,
-                key: meta::key(&pod.metadata),
-                uid: meta::uid(&pod.metadata),
-                expected_revision: None,
-                grace_period_seconds: None,
-                propagation: None,
-                preconditions: vec![node_absent],
-            });
+            plan.push(delete(pod, None, vec![node_absent]));
         }
         return;
     }

@@ -9,17 +9,16 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use kontiki_base::env::WallMs;
-use serde_json::json;
 
 use super::lifecycle::{
-    Zone, ZoneState, is_silent_for, leader_may_be_at_fault, zone_of, zone_state,
+    Zone, ZoneState, conditions_patch, is_silent_for, leader_may_be_at_fault, zone_of, zone_state,
 };
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, EventType, PatchType, Plan};
+use crate::plan::{Action, EventType, Plan};
 use crate::suspicion::{self, CONDITION, Suspicion};
 
 /// How long a node that returns has to correct the status of its pods, which may have stopped,
@@ -130,18 +129,8 @@ fn set_state(node: &Node, next: Suspicion, now: WallMs, plan: &mut Plan) {
     let current = node.status.iter().flat_map(|s| &s.conditions).flatten();
     // Scripts read `Ready` as the last condition.
     let others = current.filter(|c| c.type_ != CONDITION);
-    let conditions = Vec::from_iter(std::iter::once(&condition).chain(others));
-    plan.push(Action::Patch {
-        kind: Kind::Node,
-        key: meta::key(&node.metadata),
-        patch_type: PatchType::Merge,
-        patch: json!({
-            "metadata": meta::optimistic_lock(&node.metadata),
-            "status": { "conditions": conditions },
-        }),
-        subresource: "status",
-        preconditions: Vec::new(),
-    });
+    let conditions = Vec::from_iter(std::iter::once(condition).chain(others.cloned()));
+    plan.push(conditions_patch(node, &conditions));
     if is_newly_suspected {
         let name = meta::name(&node.metadata);
         plan.push(Action::event(

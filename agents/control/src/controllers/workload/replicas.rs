@@ -18,7 +18,7 @@ use crate::controllers::controller::Enqueue;
 use crate::controllers::controller_ref::{self, Claimant};
 use crate::controllers::input::{FAILED_CREATE, FAILED_DELETE, Input, PlanFailure};
 use crate::controllers::pod_replacement::Reachability;
-use crate::controllers::pods::deletion_order;
+use crate::controllers::pods::{delete, deletion_order};
 use crate::controllers::template::{self, PodNameGenerator};
 use crate::failover::FailoverLease;
 use crate::kind::Kind;
@@ -240,17 +240,8 @@ fn create_pods(
 
 fn delete_pod(owner: ReplicaOwner<'_>, pod: &Pod) -> [Action; 2] {
     let message = format!("Deleted pod: {}", meta::name(&pod.metadata));
-    let delete = Action::Delete {
-        kind: Kind::Pod,
-        key: meta::key(&pod.metadata),
-        uid: meta::uid(&pod.metadata),
-        expected_revision: None,
-        grace_period_seconds: None,
-        propagation: None,
-        preconditions: Vec::new(),
-    };
     [
-        delete,
+        delete(pod, None, Vec::new()),
         event(owner, EventType::Normal, "SuccessfulDelete", message),
     ]
 }
