@@ -37,6 +37,8 @@ pub(crate) struct Subject {
 pub(super) struct Clearance {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) is_isolated: bool,
+    /// Whether the pod starts without any traffic, because no server sends its rules.
+    pub(super) is_closed: bool,
 }
 
 /// What the rules must do with the addresses of the node's pods.
@@ -139,6 +141,10 @@ impl Pods {
                 // The record has not arrived, or the pod was deleted and still runs.
                 None => {
                     resolved.closed.extend(&pod.addresses);
+                    // It never arrives for a static pod whose mirror pod is refused.
+                    if pod.is_static && self.selected_by.contains_key(uid) {
+                        resolved.clear(uid, pod, true).is_closed = true;
+                    }
                     continue;
                 }
             };
@@ -197,11 +203,13 @@ impl Resolved {
             .extend(isolation.map(|pod| (address, pod.clone())));
     }
 
-    fn clear(&mut self, uid: &str, pod: &LocalPod, is_isolated: bool) {
+    fn clear(&mut self, uid: &str, pod: &LocalPod, is_isolated: bool) -> &mut Clearance {
         let clearance = Clearance {
             addresses: pod.addresses.clone(),
             is_isolated,
+            is_closed: false,
         };
-        self.clearances.insert(uid.to_owned(), clearance);
+        let entry = self.clearances.entry(uid.to_owned());
+        entry.insert_entry(clearance).into_mut()
     }
 }

@@ -128,7 +128,8 @@ impl State {
         }
         let Resolved { known, closed, .. } = &self.resolved;
         let has_policies = self.tables.values().any(|t| !t.policies.is_empty());
-        self.is_guarded = has_policies || (self.is_guarded && !closed.is_empty());
+        let starts_closed = self.resolved.clearances.values().any(|c| c.is_closed);
+        self.is_guarded = has_policies || starts_closed || (self.is_guarded && !closed.is_empty());
         let knows_all_pods = self.pods.has_records || self.has_all_sandboxes;
         let guard =
             (self.is_guarded && knows_all_pods).then(|| guard(&self.pod_cidrs, known, closed));
@@ -173,7 +174,8 @@ impl State {
     pub(super) fn unresolved(&self) -> Vec<(String, Subject)> {
         let has_old_server = self.is_synced && !self.pods.has_records;
         let pods = self.pods.local.iter();
-        pods.filter(|(uid, _)| !self.resolved.clearances.contains_key(*uid))
+        let clearances = &self.resolved.clearances;
+        pods.filter(|(uid, _)| clearances.get(*uid).is_none_or(|c| c.is_closed))
             .filter(|(_, pod)| !pod.has_started || pod.is_static || has_old_server)
             .filter_map(|(uid, pod)| Some((uid.clone(), pod.subject.clone()?)))
             .collect()

@@ -178,3 +178,16 @@ fn only_a_static_pod_starts_without_an_answer_and_it_stays_closed() {
     assert_eq!(node.0.wait_of("a"), None);
     assert!(node.sync().contains("closed { 10.0.0.2 }"));
 }
+
+#[test]
+fn selected_static_pod_without_a_mirror_pod_starts_closed() {
+    let mut node = Node::new(true);
+    node.sandbox("a", Some(2));
+    node.0.pods.local.get_mut("a").unwrap().is_static = true;
+    node.look_up("a", &["d/deny"]);
+    assert_eq!(node.0.wait_of("a"), Some(Wait::Rules));
+    assert!(node.sync().contains("closed { 10.0.0.2 }"));
+    assert_eq!(node.0.wait_of("a"), None);
+    node.look_up("a", &[]);
+    assert!(!node.sync().contains("chain"));
+}
