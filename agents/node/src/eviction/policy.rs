@@ -200,7 +200,7 @@ impl<T: FromStr<Err = ParsePolicyError>> FromStr for BySignal<T> {
 /// The thresholds for node-pressure eviction. The default has none, so no pod is evicted.
 #[derive(Clone, Debug, Default)]
 pub struct EvictionPolicy {
-    /// Below a hard threshold, a pod is killed immediately.
+    /// Below a hard threshold, a pod gets only the minimum grace period.
     pub hard: BySignal<ThresholdValue>,
     /// Below a soft threshold, a pod is evicted once the threshold's grace period has passed.
     pub soft: BySignal<ThresholdValue>,

@@ -15,8 +15,8 @@ use crate::runtime::observed::{ObservedContainer, ObservedPod, ObservedSandbox};
 /// for `lastState`.
 const MAX_DEAD_CONTAINERS: usize = 1;
 
-/// A container that is stopped late in the grace period still gets this long, unless the pod's
-/// whole grace period is shorter.
+/// A container that is evicted, or stopped late in the grace period, still gets this long, unless
+/// the pod's whole grace period is shorter.
 const MIN_GRACE_PERIOD_SECONDS: i64 = 2;
 
 /// The reason for stopping a container.
@@ -61,7 +61,9 @@ pub fn request_stop(
 /// Returns the grace period in seconds that all containers of the pod share.
 fn effective_grace_period(pod: &Pod, pod_state: &PodState) -> i64 {
     let limits = [
-        pod_state.purge.map(|purge| purge.grace),
+        pod_state
+            .purge
+            .map(|purge| purge.grace.max(MIN_GRACE_PERIOD_SECONDS)),
         pod_state.shutdown_grace,
     ];
     limits

@@ -271,3 +271,18 @@ fn sidecar_does_not_wait_for_an_ephemeral_container() {
     stopped.sort_unstable();
     assert_eq!(stopped, [("look0", 30), ("side0", 30)]);
 }
+
+#[test]
+fn immediate_eviction_leaves_time_for_the_stop_signal() {
+    let pod = pod("Always");
+    let pod_state = PodState {
+        failure: Some(PodFailure {
+            reason: EVICTED.into(),
+            message: "short".into(),
+        }),
+        purge: Some(Purge::default()),
+        ..ready_state()
+    };
+    let observed = observe(&pod, &[("a", 0, running())]);
+    assert_eq!(stops(&steps(&pod, &observed, &pod_state)), [("a0", 2)]);
+}
