@@ -74,10 +74,18 @@ pub(super) async fn install(
     client: &Client,
 ) -> anyhow::Result<()> {
     let info = DriverInfo::query(driver).await?;
-    driver.save(root_dir).await?;
-    if !info.topology.is_empty() {
-        patch_node(node_name, json!({"labels": info.topology}), client).await?;
+    let node = get_node(node_name, client).await?;
+    for (key, value) in &info.topology {
+        // Volumes that exist are pinned to the old value.
+        if let Some(old) = node["metadata"]["labels"][key].as_str() {
+            anyhow::ensure!(
+                old == value,
+                "the driver reports {key}={value}, but the Node has that label with the value \
+                 {old}: correct the driver, or remove the label"
+            );
+        }
     }
+    driver.save(root_dir).await?;
     let drivers = Drivers::from([(driver.name.clone(), Some(info))]);
     let mut registered = REGISTERED.lock().await;
     publish(&drivers, node_name, client).await?;

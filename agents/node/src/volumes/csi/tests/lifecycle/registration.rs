@@ -90,3 +90,18 @@ async fn drivers_of_an_earlier_node_are_not_inherited() {
         assert_eq!(f.lists_driver("old.io"), is_kept, "{owner:?}");
     }
 }
+
+#[tokio::test]
+async fn driver_does_not_overwrite_a_topology_label() {
+    let f = Fixture::new().await;
+    f.edit(NODE, |node| {
+        node["metadata"]["labels"]["example.com/rack"] = json!("r2");
+    });
+    let driver = Driver {
+        name: "disks.example.com".into(),
+        endpoint: f.dir.path().join("d.sock"),
+    };
+    let result = node_info::install(&driver, "n1", &f.root_dir, &f.client).await;
+    assert!(result.unwrap_err().to_string().contains("example.com/rack"));
+    assert_eq!(f.get(NODE)["metadata"]["labels"]["example.com/rack"], "r2");
+}
