@@ -281,6 +281,18 @@ impl<'a> PreparedPod<'a> {
                 .is_some_and(|node| self.first_cause(info, node, snapshot).is_none())
     }
 
+    /// Returns whether the pod would fit the node if that were not suspected. A lost node does not
+    /// count.
+    pub(super) fn fits_but_for_suspicion(&self, info: &NodeInfo, snapshot: &Snapshot) -> bool {
+        let node = info.node.as_deref().filter(|_| info.is_cordoned);
+        node.is_some_and(|node| {
+            let mut others = self.checks.iter().filter(|check| **check != Check::Cordon);
+            meta::is_node_ready(node)
+                && node.spec.as_ref().and_then(|s| s.unschedulable) != Some(true)
+                && others.all(|check| self.cause(*check, info, node, snapshot).is_none())
+        })
+    }
+
     /// Returns the first check that rejects the node, and why.
     #[inline]
     pub(super) fn first_cause<'b>(

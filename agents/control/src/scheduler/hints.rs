@@ -110,6 +110,7 @@ fn node_event(pair: &OldNew<Node>) -> Option<ClusterEvent> {
             node.metadata.labels.clone(),
             spec,
             crate::suspicion::is_suspected(node),
+            crate::suspicion::is_suspected(node) && meta::is_node_ready(node),
             allocatable(node),
             local_storage_dir(node).is_some(),
             filter::declared_features(node).to_vec(),
@@ -222,6 +223,10 @@ impl Rejection {
     pub(super) fn may_be_resolved_by(&self, event: &ClusterEvent, snapshot: &Snapshot) -> bool {
         let pod = &self.pod;
         let rejected_by = |filter| self.filters.contains(&filter);
+        let may_preempt = || {
+            let lowest = snapshot.lowest_priority();
+            lowest.is_some_and(|lowest| lowest < priority(pod))
+        };
         match event {
             // The nomination of a pod that has just been given a node may not be observed yet.
             ClusterEvent::Node(name) if rejected_by(Filter::PreBind) => {
@@ -237,7 +242,11 @@ impl Rejection {
                         && (rejected_by(Filter::Node)
                             || self.fits(snapshot, |name| info.allocatable.get(name)))
                 };
+                // A pod preempts nothing while it waits for a suspected node.
+                let node = snapshot.node(name).and_then(|info| info.node.as_deref());
+                let may_end_wait = node.is_none_or(|n| crate::suspicion::condition(n).is_some());
                 self.filters.is_empty()
+                    || (may_end_wait && rejected_by(Filter::Node) && may_preempt())
                     || rejected_by(Filter::PodAffinity)
                     || rejected_by(Filter::TopologySpread)
                     || nominated_node(pod) == Some(name.as_str())
@@ -247,9 +256,7 @@ impl Rejection {
             // nodes.
             ClusterEvent::Released { node, volumes } => {
                 let has_capacity = |info: &NodeInfo| {
-                    let may_preempt = snapshot
-                        .lowest_priority()
-                        .is_some_and(|lowest| lowest < priority(pod));
+                    let may_preempt = may_preempt();
                     self.fits(snapshot, |name| {
                         if may_preempt {
                             info.allocatable.get(name)

@@ -212,8 +212,16 @@ impl CandidateSearch {
         pdbs: &Store<PodDisruptionBudget>,
     ) -> Option<Candidate> {
         self.candidates.sort();
+        if self.candidates.is_empty() {
+            return None;
+        }
         with_nominated_pods(pod, snapshot, |snapshot| {
             let prepared = PreparedPod::new(pod, snapshot, namespaces);
+            // Such a node may be back in a moment, and a preemption cannot be taken back.
+            let is_awaited = |info| prepared.fits_but_for_suspicion(info, snapshot);
+            if snapshot.nodes_from(0).any(is_awaited) {
+                return None;
+            }
             self.candidates.into_iter().find_map(|(_, node)| {
                 let mut victims =
                     victims::select_on_node(&node, &prepared, snapshot, namespaces, pdbs);

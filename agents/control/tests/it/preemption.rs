@@ -417,3 +417,21 @@ fn preemption_searches_until_a_candidate_violates_no_pdb() {
         add_victim(&mut s, name, "guarded");
     }
 }
+
+#[test]
+fn pod_that_fits_a_suspected_node_preempts_only_once_that_is_lost() {
+    for (ready, preempts) in [("True", false), ("Unknown", true)] {
+        let mut s = two_nodes(&[running_pod("a", "3", 0, "n1", 0)]);
+        let conditions = json!([
+            { "type": "Ready", "status": ready },
+            { "type": "kontiki.dev/Suspected", "status": "True" },
+        ]);
+        s.upsert_node(node(
+            "n2",
+            "3",
+            json!({ "status": { "conditions": conditions } }),
+        ));
+        let victims = select_victims(&mut s, &preemptor("2", 10), &Store::default());
+        assert_eq!(victims.is_some(), preempts);
+    }
+}

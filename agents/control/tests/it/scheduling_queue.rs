@@ -397,3 +397,22 @@ fn pod_that_restarts_all_containers_waits_for_a_node_that_declares_the_feature()
     assert_eq!(scheduler.attempts_after(PAST_MAX_BACKOFF), ["p"]);
     assert_eq!(meta::node_name(&scheduler.pods["p"]), "n1");
 }
+
+#[test]
+fn pod_that_may_preempt_is_retried_when_a_suspected_node_is_lost() {
+    let mut s = Scheduler::default();
+    let suspected = |ready: &str| {
+        let conditions = json!([
+            { "type": "Ready", "status": ready },
+            { "type": "kontiki.dev/Suspected", "status": "True" },
+        ]);
+        node("n2", "1", json!({ "status": { "conditions": conditions } }))
+    };
+    s.upsert_node(node("n1", "1", Value::Null));
+    s.upsert_node(suspected("True"));
+    s.upsert_pod(bound_to(pod("low", "1", Value::Null), "n1"));
+    s.upsert_pod(pod("high", "1", json!({ "spec": { "priority": 10 } })));
+    assert_eq!(s.attempts_after(Duration::ZERO), ["high"]);
+    s.upsert_node(suspected("Unknown"));
+    assert_eq!(s.attempts_after(PAST_MAX_BACKOFF), ["high"]);
+}
