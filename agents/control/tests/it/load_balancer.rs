@@ -120,3 +120,14 @@ fn load_balancer_publishes_the_families_and_the_address_that_a_service_requests(
             .any(|e| e.contains("loadBalancerIP 2001:db8::99 is not"))
     );
 }
+
+#[test]
+fn load_balancer_leaves_a_node_port_to_its_service() {
+    let mut c = cluster_with_service(30_080, None);
+    let ports = json!([{ "port": 80, "nodePort": 30_080 }]);
+    let spec = json!({ "type": "NodePort", "ports": ports });
+    c.apply(crate::common::manifest(Kind::Service, "other", spec));
+    run_controllers(&mut c);
+    assert_eq!(status(&c)["loadBalancer"]["ingress"], Value::Null);
+    assert!(c.events.iter().any(|e| e.contains("Service d/other")));
+}

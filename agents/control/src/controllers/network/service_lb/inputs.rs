@@ -64,6 +64,17 @@ pub(super) fn service_ports(service: &Service) -> Vec<(String, i32)> {
         .collect()
 }
 
+/// Returns the protocol and number of each port that the Service has on every node.
+pub(super) fn node_ports(service: &Service) -> impl Iterator<Item = (String, i32)> {
+    let spec = service.spec.as_ref();
+    let ports = spec.into_iter().flat_map(|s| s.ports.iter().flatten());
+    let health_check = spec.and_then(|s| s.health_check_node_port);
+    ports
+        .map(|port| (port.protocol.as_deref(), port.node_port))
+        .chain([(None, health_check)])
+        .filter_map(|(protocol, port)| Some((protocol.unwrap_or("TCP").into(), port?)))
+}
+
 /// Returns the Service's IP families, the primary family first.
 pub(super) fn ip_families(service: &Service) -> Vec<IpFamily> {
     let spec = service.spec.as_ref();

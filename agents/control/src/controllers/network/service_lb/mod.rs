@@ -108,7 +108,9 @@ fn is_relevant(service: &Service) -> bool {
 
 fn may_claim(service: &Service) -> bool {
     let external_ips = service.spec.as_ref().and_then(|s| s.external_ips.as_ref());
-    external_ips.is_some_and(|ips| !ips.is_empty()) || !current_ingress(service).is_empty()
+    external_ips.is_some_and(|ips| !ips.is_empty())
+        || !current_ingress(service).is_empty()
+        || inputs::node_ports(service).next().is_some()
 }
 
 /// Returns whether all addresses in the status are in the ranges. The administrator has then given

@@ -1,5 +1,6 @@
 //! Without address ranges, every node accepts connections to a Service's ports on its own address.
-//! A port can therefore belong to only one Service, and the oldest Service wins.
+//! A port can therefore belong to only one Service, and the oldest Service wins, unless it is
+//! another's node port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +12,7 @@ use kontiki_machinery::cidr::IpFamily;
 use super::claims::Claims;
 use super::inputs::{
     current_ingress, has_local_traffic_policy, ingress_ips, ip_families, load_balancer_ip,
-    node_addresses, service_ports, sync_failed_event,
+    node_addresses, node_ports, service_ports, sync_failed_event,
 };
 use crate::cluster_state::ClusterState;
 use crate::controllers::network::slices::slices_of;
@@ -42,14 +43,18 @@ pub(super) fn assign(
         .filter_map(|node| Some((meta::name(&node.metadata), node_addresses(node)?)))
         .collect();
     let mut port_owners: BTreeMap<(String, i32), ObjectKey> = BTreeMap::new();
+    for service in state.services.all() {
+        port_owners.extend(node_ports(service).map(|port| (port, meta::key(&service.metadata))));
+    }
     let addresses_of = |service: &&Service| {
         let ports = service_ports(service);
-        let mut conflicts = ports.iter();
+        let key = meta::key(&service.metadata);
+        let is_foreign = |port: &&(String, i32)| port_owners.get(port) != Some(&key);
+        let mut conflicts = ports.iter().filter(is_foreign);
         if let Some(message) = conflicts.find_map(|port| port_conflict(port, &port_owners)) {
             plan.push(sync_failed_event(service, &message));
             return Vec::new();
         }
-        let key = meta::key(&service.metadata);
         let mut serving = serving_addresses(state, service, &nodes);
         // A claim cannot take an address away.
         serving.retain(|ip| {
