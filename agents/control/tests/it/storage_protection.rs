@@ -51,10 +51,13 @@ fn pvc_is_deleted_when_no_pod_uses_it() {
         c.get(Kind::PersistentVolumeClaim, "used").is_some(),
         "a pod still has the PVC mounted"
     );
-    // A terminated pod has no volumes mounted.
+    // A finished pod may have left its result there.
     let mut succeeded = c.get(Kind::Pod, "p").unwrap().clone();
     succeeded["status"] = json!({ "phase": "Succeeded" });
     c.set_status(Kind::Pod, succeeded);
+    run_controllers(&mut c);
+    assert!(c.get(Kind::PersistentVolumeClaim, "used").is_some());
+    c.remove_object(Kind::Pod, &key("p"));
     run_controllers(&mut c);
     assert!(c.get(Kind::PersistentVolumeClaim, "used").is_none());
 }

@@ -12,7 +12,7 @@ pub fn keys(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
     of_pod(pod).map(|(name, _)| ObjectKey::new(meta::namespace(&pod.metadata), name))
 }
 
-/// Returns whether the pod has, or may have, the named PVC mounted. `owner` is the UID of the pod
+/// Returns whether the pod has, or may have had, the named PVC mounted. `owner` is the UID of the pod
 /// that the PVC was created for, if it backs an ephemeral volume.
 ///
 /// Only a scheduled pod can have a PVC mounted, and a node does not start a pod whose PVC is being
@@ -22,7 +22,7 @@ pub fn uses_pvc(pod: &Pod, name: &str, owner: Option<&Uid>) -> bool {
     let is_match = |(pvc_name, is_ephemeral): (String, bool)| {
         pvc_name == name && (!is_ephemeral || (is_owner() && !is_shut_down(pod)))
     };
-    !meta::node_name(pod).is_empty() && !meta::is_terminal(pod) && of_pod(pod).any(is_match)
+    !meta::node_name(pod).is_empty() && of_pod(pod).any(is_match)
 }
 
 /// Returns whether the node has finished with the pod, or the pod was force-deleted. The deletion

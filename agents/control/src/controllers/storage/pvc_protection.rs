@@ -25,7 +25,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
         Delta::PersistentVolumeClaim(OldNew { new: Some(pvc), .. }) => {
             enqueue.object(&pvc.metadata)
         }
-        // A pod that was deleted, has terminated or was replaced no longer uses its PVCs.
+        // A pod that was deleted or replaced no longer uses its PVCs.
         Delta::Pod(pair) => {
             let Some(old) = &pair.old else { return };
             let is_still_active = |new: &k8s_openapi::api::core::v1::Pod| {
