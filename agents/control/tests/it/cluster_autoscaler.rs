@@ -519,3 +519,21 @@ fn two_failing_groups_do_not_starve_a_third() {
     }
     assert_eq!(tried, "abababc");
 }
+
+#[test]
+fn scale_down_keeps_a_node_with_the_data_of_an_unused_volume() {
+    let mut fixture = with_underused_node(&json!({}));
+    let metadata = json!({
+        "name": "v",
+        "labels": { "kontiki.dev/node": "b" },
+        "finalizers": ["kontiki.dev/local-data"],
+    });
+    fixture.upsert(
+        Kind::PersistentVolume,
+        json!({ "metadata": metadata }),
+        &json!({}),
+    );
+    fixture.run_round(0);
+    assert_eq!(fixture.run_round(10), [""; 0]);
+    assert!(fixture.report.contains("PV v"), "{}", fixture.report);
+}

@@ -20,6 +20,8 @@ const SAFE_TO_EVICT_VOLUMES_ANNOTATION: &str =
 pub(super) enum Unremovable {
     #[error("the node has the scale-down-disabled annotation")]
     Disabled,
+    #[error("the node has the data of PV {0}")]
+    LocalVolume(String),
     #[error("PodDisruptionBudget {0} allows no disruption")]
     Pdb(ObjectKey),
     #[error("pod {pod} {reason}")]
@@ -127,6 +129,9 @@ pub(super) fn simulate_node_removal(
     let name = meta::name(&node.metadata);
     if meta::annotation(&node.metadata, SCALE_DOWN_DISABLED_ANNOTATION) == Some("true") {
         return Err(Unremovable::Disabled);
+    }
+    if let Some(pv) = cluster.local_volume_on(name) {
+        return Err(Unremovable::LocalVolume(pv.clone()));
     }
     let all_pods = cluster.pods_on(name);
     let movable_pods = pods_to_move(cluster, name);

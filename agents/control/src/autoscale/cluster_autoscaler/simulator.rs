@@ -2,11 +2,13 @@
 //! placed.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kontiki_base::env::WallMs;
+use kontiki_base::local_storage;
 
 use crate::node_affinity::matches_node_affinity;
 use crate::pending::is_unschedulable;
@@ -15,7 +17,7 @@ use crate::scheduler::filter::PreparedPod;
 use crate::scheduler::{self, NamespaceLabels, Snapshot};
 use crate::store::Store;
 use crate::taint::untolerated_taint;
-use crate::{ClusterState, Kind, meta};
+use crate::{ClusterState, Kind, finalizers, meta};
 
 /// Pods with a lower priority are expendable: they neither trigger a scale-up nor block a
 /// scale-down.
@@ -67,6 +69,8 @@ pub struct ClusterSimulator {
     /// adjacent.
     pub(super) pending: Vec<Arc<Pod>>,
     pub(super) now: WallMs,
+    /// A local PV with data for each value of [`local_storage::NODE_LABEL`].
+    local_volumes: BTreeMap<String, String>,
     namespaces: NamespaceLabels,
     /// One template pod per DaemonSet.
     daemon_set_pods: Vec<Pod>,
@@ -93,6 +97,11 @@ impl ClusterSimulator {
                 meta::controller_uid(&pod.metadata),
             )
         });
+        let local_volumes = state.pvs.all().filter_map(|pv| {
+            let node = meta::label(&pv.metadata, local_storage::NODE_LABEL)?;
+            finalizers::contains(&pv.metadata, local_storage::DATA_FINALIZER)
+                .then(|| (node.to_owned(), meta::name(&pv.metadata).to_owned()))
+        });
         let namespaces = state.namespaces.all().map(|ns| {
             (
                 meta::name(&ns.metadata).into(),
@@ -118,8 +127,15 @@ impl ClusterSimulator {
             now,
             namespaces: namespaces.collect(),
             daemon_set_pods: daemon_set_pods.collect(),
+            local_volumes: local_volumes.collect(),
             simulated_node_count: 0,
         }
+    }
+
+    /// Returns the name of a PV whose data is on the node's disk.
+    pub(super) fn local_volume_on(&self, node: &str) -> Option<&String> {
+        self.local_volumes
+            .get(&local_storage::node_label_value(node))
     }
 
     pub(super) fn node_names(&self) -> Vec<String> {
