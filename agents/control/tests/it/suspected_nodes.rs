@@ -262,15 +262,14 @@ fn spare_becomes_the_replica_when_its_pod_is_evicted() {
 }
 
 #[test]
-fn pod_that_stays_unready_after_its_node_returns_gives_way_to_its_spare() {
+fn pod_that_stays_unready_after_its_node_returns_outlives_its_spare() {
     let mut f = Fixture::new(1, json!({}), &[]);
     f.run(7, false);
-    let spare = f.ready_endpoints();
     f.set_ready(Kind::Pod, "False");
     f.run(290, true);
     assert_eq!(f.active_pods().len(), 2);
     f.run(20, true);
-    assert_eq!(f.active_pods(), spare);
+    assert_eq!(f.active_pods(), [f.pod.clone()]);
 }
 
 #[test]
@@ -464,4 +463,45 @@ fn pod_that_terminates_is_not_held_by_its_lease() {
     f.c.patch(Kind::Pod, &f.pod, status);
     f.run(1, true);
     assert!(f.original().is_none() && f.active_pods().len() == 1);
+}
+
+#[test]
+fn pod_waits_if_a_path_of_its_host_may_be_shared_with_other_nodes() {
+    let storage = json!({ "storage": "1Gi" });
+    let modes = json!(["ReadWriteOnce"]);
+    let on_nodes = |nodes: &[&str]| {
+        let names = json!([{ "key": "metadata.name", "operator": "In", "values": nodes }]);
+        let pv = json!({
+            "accessModes": modes,
+            "capacity": storage,
+            "local": { "path": "/dev/san" },
+            "nodeAffinity": { "required": { "nodeSelectorTerms": [{ "matchFields": names }] } },
+        });
+        let pvc = json!({ "accessModes": modes, "resources": { "requests": storage } });
+        let objects = [
+            manifest(Kind::PersistentVolume, "v", pv),
+            manifest(Kind::PersistentVolumeClaim, "data", pvc),
+        ];
+        let volume = json!({ "name": "v", "persistentVolumeClaim": { "claimName": "data" } });
+        Fixture::with_pod_spec(json!({ "volumes": [volume] }), &objects)
+    };
+    let with_host_path = |read_only: bool| {
+        let mounts = json!([{ "name": "v", "mountPath": "/v", "readOnly": read_only }]);
+        let spec = json!({
+            "containers": [{ "name": "c", "image": "v1", "volumeMounts": mounts }],
+            "volumes": [{ "name": "v", "hostPath": { "path": "/nfs" } }],
+        });
+        Fixture::with_pod_spec(spec, &[])
+    };
+    let own_node = on_nodes(&NODES).node;
+    for (mut f, waits) in [
+        (on_nodes(&NODES), true),
+        (on_nodes(&[&own_node]), false),
+        (with_host_path(false), true),
+        (with_host_path(true), false),
+    ] {
+        f.take_lease(10);
+        f.run(30, false);
+        assert_eq!(f.original().is_some(), waits);
+    }
 }

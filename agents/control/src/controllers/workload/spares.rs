@@ -20,8 +20,8 @@ use crate::meta;
 use crate::plan::{Action, PatchType, Plan};
 use crate::suspicion::{self, SPARE_ANNOTATION, replica_name, spare_for};
 
-/// How long a pod has to become ready after its node has returned, while a ready spare serves in
-/// its place. This is how long Kubernetes tolerates a node that is not ready.
+/// How long a ready spare serves in the place of a pod that is not ready after its node has
+/// returned. This is how long Kubernetes tolerates a node that is not ready.
 const RECOVERY_TIMEOUT_MS: u64 = 300_000;
 /// Limits the spares of one pod, when their nodes fail one after the other.
 const MAX_SPARES: usize = 3;
@@ -118,7 +118,7 @@ impl<'a> Replica<'a> {
                 plan.requeue_after(Duration::from_millis(remaining_ms));
                 &[]
             }
-            _ => &self.0[..1],
+            _ => &self.0[1..],
         }
     }
 }
