@@ -76,15 +76,36 @@ impl Verbs {
         let Err(refusal) = checked.await else {
             return Ok(());
         };
-        // Clients get an object and watch from its version, however old. That shows no past.
-        let Some(name) = selection.fields.exact_name() else {
+        // Clients watch from the version of an object or a list, however old. If nothing has changed
+        // until a revision that they may read, that shows no past.
+        let Some(last) = Box::pin(self.unchanged_until(selection, revision)).await? else {
             return Err(refusal);
         };
-        let target = Target::new(&selection.resource_type, &selection.namespace, name);
-        match Box::pin(self.storage.read_stored(&target)).await? {
-            Some(stored) if stored.mod_revision <= revision => Ok(()),
-            _ => Err(refusal),
+        let checked = self.check_selection(user, "watch", selection, last).await;
+        checked.or(Err(refusal))
+    }
+
+    /// Returns a later revision at which the selected objects were still as at `revision`.
+    async fn unchanged_until(
+        &self,
+        selection: &Selection,
+        revision: Revision,
+    ) -> Result<Option<Revision>> {
+        self.storage.sync_caches().await?;
+        let now = self.storage.watch_cache.applied_revision();
+        if let Some(name) = selection.fields.exact_name() {
+            let target = Target::new(&selection.resource_type, &selection.namespace, name);
+            let stored = self.storage.read_stored(&target).await?;
+            if stored.is_some_and(|stored| stored.mod_revision <= revision) {
+                return Ok(Some(now));
+            }
         }
+        let cache = self.storage.ensure_cache(&selection.resource_type).await;
+        // A watch that resumes from a revision with several changes receives those again.
+        let first = cache
+            .filter(|cache| cache.last_shared() < revision || cache.is_unshared(revision))
+            .and_then(|c| c.first_change_after(revision, &selection.key_prefix()).ok());
+        Ok(first.map(|first| first.map_or(now, |first| Revision::new(first.get() - 1))))
     }
 
     async fn check_selection(

@@ -600,7 +600,7 @@ async fn permission_reaches_back_only_to_when_it_was_granted() {
 }
 
 #[tokio::test]
-async fn new_user_can_watch_an_unchanged_object_from_its_version_and_continue_a_list() {
+async fn new_user_can_watch_what_is_unchanged_from_its_version_and_continue_a_list() {
     let server = start(&LocalKv::new(), A_DAY).await;
     let old = rv(&server.must_create(CONFIG_MAPS, config_map("a", "1")).await);
     server.must_create(CONFIG_MAPS, config_map("b", "1")).await;
@@ -629,6 +629,10 @@ async fn new_user_can_watch_an_unchanged_object_from_its_version_and_continue_a_
         [is_expired("a").await, is_expired("b").await],
         [false, true]
     );
+
+    let latest = &page["metadata"]["resourceVersion"].as_str().unwrap();
+    let event = get(format!("watch=1&timeoutSeconds=1&resourceVersion={latest}")).await;
+    assert!(event["code"] != 410 && event["object"]["code"] != 410);
 
     let next = async |page: &Value| {
         let token = page["metadata"]["continue"].as_str().unwrap();

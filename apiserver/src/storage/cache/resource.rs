@@ -393,6 +393,23 @@ impl ResourceCache {
         })
     }
 
+    /// Returns the revision of the first change after `revision` of a key that starts with `prefix`.
+    pub(crate) fn first_change_after(
+        &self,
+        revision: Revision,
+        prefix: &[u8],
+    ) -> Result<Option<Revision>, TooOld> {
+        let state = self.read();
+        if revision < state.floor {
+            return Err(TooOld { floor: state.floor });
+        }
+        let skip = state.window.partition_point(|c| c.revision <= revision);
+        let has_prefix = |object: &Arc<CachedObject>| object.key.starts_with(prefix);
+        let mut later = state.window.range(skip..);
+        let first = later.find(|change| change.new.iter().chain(&change.old).any(has_prefix));
+        Ok(first.map(|change| change.revision))
+    }
+
     /// Returns the latest revision that changed several objects; zero if there is none.
     pub(crate) fn last_shared(&self) -> Revision {
         self.read().last_shared
