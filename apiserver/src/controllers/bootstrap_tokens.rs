@@ -14,7 +14,7 @@ use super::context::ControllerContext;
 use super::reconcile_loop;
 use crate::authn::bootstrap_token::{BootstrapToken, NAME_PREFIX, NAMESPACE};
 use crate::error::Result;
-use crate::request::options::server_write_options;
+use crate::request::options::controller_write_options;
 use crate::request::user::server_user;
 use crate::storage::Target;
 use crate::util::env::EnvExt as _;
@@ -49,7 +49,12 @@ async fn reconcile(ctx: &ControllerContext) -> Result<()> {
                 };
                 let target = Target::new(&secrets, NAMESPACE, cached.name_and_parent().0);
                 ctx.verbs
-                    .delete(&server_user(), &target, &unchanged, &server_write_options())
+                    .delete(
+                        &server_user(),
+                        &target,
+                        &unchanged,
+                        &controller_write_options(),
+                    )
                     .await?;
             }
             Some(token) if token.may_sign => signers.push(token),
@@ -64,9 +69,7 @@ async fn reconcile(ctx: &ControllerContext) -> Result<()> {
     };
     if with_signatures(&cluster_info, &signers) != cluster_info {
         let update = Update::internal(target, |live| Ok(with_signatures(live, &signers)));
-        ctx.verbs
-            .update(&server_user(), &update, &server_write_options())
-            .await?;
+        ctx.update_with_admission(update).await?;
     }
     Ok(())
 }

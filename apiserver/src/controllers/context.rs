@@ -9,7 +9,7 @@ use kontiki_registry::json::str_at;
 use kontiki_tree::Value;
 
 use crate::error::Result;
-use crate::request::options::server_write_options;
+use crate::request::options::{controller_write_options, server_write_options};
 use crate::request::user::server_user;
 use crate::storage::{Storage, Target};
 use crate::util::shutdown::Shutdown;
@@ -42,6 +42,17 @@ impl ControllerContext {
             Err(status) if !matches!(status.code, Code::NotFound | Code::Conflict) => Err(status),
             _ => Ok(()),
         }
+    }
+
+    /// Makes an update that kube-controller-manager makes in Kubernetes, so admission can refuse it.
+    pub(crate) async fn update_with_admission(&self, update: Update<'_>) -> Result<()> {
+        let update = Update {
+            is_internal: false,
+            ..update
+        };
+        let options = controller_write_options();
+        let user = server_user();
+        self.verbs.update(&user, &update, &options).await.map(drop)
     }
 
     /// Changes an existing object without admission. `change` is called again after a conflict.

@@ -22,7 +22,7 @@ use crate::authz::Checks;
 use crate::certificates::pkcs10::ParsedCsr;
 use crate::certificates::signer::ReloadableSigner;
 use crate::error::Result;
-use crate::request::options::{WriteOptions, server_write_options};
+use crate::request::options::controller_write_options;
 use crate::request::user::server_user;
 use crate::storage::Target;
 use crate::util::env::EnvExt as _;
@@ -86,7 +86,7 @@ impl CsrController {
                             &server_user(),
                             &target,
                             &preconditions,
-                            &server_write_options(),
+                            &controller_write_options(),
                         )
                         .await
                         .map(drop),
@@ -115,18 +115,9 @@ impl CsrController {
         };
         let update = Update {
             subresource,
-            is_internal: false,
             ..Update::internal(target, next)
         };
-        let options = WriteOptions {
-            is_internal: false,
-            ..server_write_options()
-        };
-        let verbs = &self.ctx.verbs;
-        verbs
-            .update(&server_user(), &update, &options)
-            .await
-            .map(drop)
+        self.ctx.update_with_admission(update).await
     }
 
     /// Returns the CSR after its next step (approval or signing), or `None` if this controller has

@@ -21,11 +21,13 @@
 //! - `crd`: establishes CRDs and deletes their objects.
 //! - `storage_migration`: carries out StorageVersionMigrations.
 //! - `api_services`, `front_proxy`: probe aggregated APIs, and tell them how to verify this server.
+//! - `aggregated_objects`: deletes their objects in terminating namespaces.
 //! - `autoregister`: the local APIServices of built-in groups and CRDs.
 //! - `identity_lease`: the Lease by which clients count the servers.
 //! - `cleanup`: trims caches and attaches missing leases.
 
 pub(crate) mod admission_config;
+pub(crate) mod aggregated_objects;
 pub(crate) mod api_services;
 pub(crate) mod autoregister;
 pub(crate) mod bootstrap;

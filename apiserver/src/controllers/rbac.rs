@@ -129,13 +129,19 @@ pub(crate) async fn run_cluster_role_aggregation(ctx: ControllerContext) {
             continue;
         };
         let mut changes = cache.subscribe();
-        if let Err(status) = sync_aggregated_roles(&ctx, &cache).await {
-            tracing::debug!(%status, "ClusterRole aggregation failed; retrying");
-            ctx.env.sleep(RETRY_DELAY).await;
-            continue;
+        let outcome = sync_aggregated_roles(&ctx, &cache).await;
+        let retry = async {
+            let Err(status) = outcome else {
+                return std::future::pending().await;
+            };
+            let delay = reconcile_loop::report_failure("ClusterRoleAggregator", &status);
+            ctx.env.sleep(delay).await;
+        };
+        tokio::select! {
+            // `changed()` cannot fail: the sender belongs to the cache, which is held here.
+            _ = changes.changed() => {}
+            () = retry => continue,
         }
-        // `changed()` cannot fail: the sender belongs to the cache, which is held here.
-        let _ = changes.changed().await;
         reconcile_loop::defer_to_leader(&ctx).await;
     }
 }
@@ -146,6 +152,7 @@ async fn sync_aggregated_roles(ctx: &ControllerContext, cache: &ResourceCache) -
         ctx.storage.watch_cache.applied_revision()
     });
     let cluster_roles: Vec<Value> = objects.iter().map(|object| object.value()).collect();
+    let mut outcome = Ok(());
     for role in cluster_roles
         .iter()
         .filter(|role| !role["aggregationRule"].is_null())
@@ -164,11 +171,9 @@ async fn sync_aggregated_roles(ctx: &ControllerContext, cache: &ResourceCache) -
             new["rules"] = rules.clone();
             Ok(new)
         });
-        ctx.verbs
-            .update(&server_user(), &update, &server_write_options())
-            .await?;
+        outcome = outcome.and(ctx.update_with_admission(update).await);
     }
-    Ok(())
+    outcome
 }
 
 /// Returns the deduplicated rules of all other ClusterRoles that match one of `role`'s selectors.

@@ -3,11 +3,16 @@
 
 use std::time::Duration;
 
+use kontiki_base::Code;
+use kontiki_registry::status::Status;
+
 use super::context::ControllerContext;
 use super::queue_metrics::QUEUE_METRICS;
 use crate::error::Result;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A write that admission has refused is likely to be refused again.
+const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Delay after a change, so that a burst of changes causes one reconcile.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 /// Head start for the leader. Followers then usually find the work done.
@@ -39,10 +44,15 @@ pub(crate) async fn run_controller<F: Future<Output = Result<()>>>(
             );
         }
         QUEUE_METRICS.record_started(name, ctx.env.now_mono().since(queued));
-        let log_failure =
-            |status: &_| tracing::debug!(%status, ?kinds, "reconcile failed; retrying");
-        if changes.len() < kinds.len() || reconcile().await.inspect_err(log_failure).is_err() {
-            ctx.env.sleep(RETRY_DELAY).await;
+        let delay = if changes.len() < kinds.len() {
+            RETRY_DELAY
+        } else if let Err(status) = reconcile().await {
+            report_failure(name, &status)
+        } else {
+            RESYNC_INTERVAL
+        };
+        if delay == RETRY_DELAY {
+            ctx.env.sleep(delay).await;
             queued = enqueue();
             continue;
         }
@@ -55,7 +65,7 @@ pub(crate) async fn run_controller<F: Future<Output = Result<()>>>(
                 queued = enqueue();
                 ctx.env.sleep(DEBOUNCE_DELAY).await;
             }
-            () = ctx.env.sleep(RESYNC_INTERVAL) => queued = enqueue(),
+            () = ctx.env.sleep(delay) => queued = enqueue(),
         }
     }
 }
@@ -66,4 +76,22 @@ pub(crate) async fn defer_to_leader(ctx: &ControllerContext) {
     if !ctx.storage.kv.status().is_leader {
         ctx.env.sleep(FOLLOWER_DELAY).await;
     }
+}
+
+/// Logs the failure of a controller, and returns when to retry unless something changes sooner.
+pub(crate) fn report_failure(controller: &str, failure: &Status) -> Duration {
+    if is_from_admission(failure) {
+        tracing::warn!(controller, %failure, "a write of a controller was refused; retrying");
+        REFUSAL_RETRY_DELAY
+    } else {
+        tracing::debug!(controller, %failure, "reconcile failed; retrying");
+        RETRY_DELAY
+    }
+}
+
+pub(crate) fn is_from_admission(failure: &Status) -> bool {
+    matches!(
+        failure.code,
+        Code::Forbidden | Code::Invalid | Code::BadRequest
+    ) || failure.message.contains("failed calling webhook")
 }

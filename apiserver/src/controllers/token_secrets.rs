@@ -9,6 +9,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use kontiki_base::env::MonoTime;
 use kontiki_base::{Code, Revision};
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json::{set_at, str_at};
@@ -16,10 +17,11 @@ use kontiki_registry::status::Status;
 use kontiki_tree::{Value, json};
 
 use super::context::ControllerContext;
+use super::reconcile_loop::{is_from_admission, report_failure};
 use crate::authn::TokenIssuer;
 use crate::authn::service_account::claims::{LegacyClaims, ObjectRef};
 use crate::error::Result;
-use crate::request::options::server_write_options;
+use crate::request::options::controller_write_options;
 use crate::request::user::server_user;
 use crate::storage::Target;
 use crate::storage::cache::change::CachedObject;
@@ -87,6 +89,7 @@ impl TokenSecretController {
             .map(|secret| (secret.key.clone(), None))
             .collect();
         drop(existing);
+        let mut refused = BTreeMap::new();
         loop {
             match cursor.advance(applied) {
                 Step::Changes(changes) => {
@@ -105,9 +108,9 @@ impl TokenSecretController {
                 Step::Expired | Step::Terminated => return,
             }
             let is_leader = self.ctx.storage.kv.status().is_leader;
-            let delay = if is_leader && !self.sync_all(secrets, accounts, &mut token_secrets).await
-            {
-                RETRY_DELAY
+            let delay = if is_leader {
+                self.sync_all(secrets, accounts, &mut token_secrets, &mut refused)
+                    .await
             } else {
                 RESYNC_INTERVAL
             };
@@ -122,14 +125,19 @@ impl TokenSecretController {
         }
     }
 
-    /// Syncs every Secret that is not known to be up to date. Returns whether all syncs succeeded.
+    /// Syncs every Secret that is not known to be up to date. Returns when to check all again.
+    /// `refused` has the time of the next attempt for each Secret that admission has refused.
     async fn sync_all(
         &self,
         secrets: &ResourceCache,
         accounts: &ResourceCache,
         token_secrets: &mut TokenSecrets,
-    ) -> bool {
-        let mut all_synced = true;
+        refused: &mut BTreeMap<Bytes, MonoTime>,
+    ) -> Duration {
+        let now = self.ctx.env.now_mono();
+        refused.retain(|_, retry_at| *retry_at > now);
+        let waits = refused.values().map(|retry_at| retry_at.since(now));
+        let mut delay = waits.fold(RESYNC_INTERVAL, Duration::min);
         for (key, synced) in token_secrets {
             let Some(secret) = secrets.get(key) else {
                 continue;
@@ -140,7 +148,7 @@ impl TokenSecretController {
                         .get(&s.account.0)
                         .is_some_and(|a| a.revision == s.account.1)
             };
-            if synced.as_ref().is_some_and(is_unchanged) {
+            if synced.as_ref().is_some_and(is_unchanged) || refused.contains_key(key) {
                 continue;
             }
             match self.sync_secret(&secret).await {
@@ -151,16 +159,15 @@ impl TokenSecretController {
                     })
                 }
                 Err(status) => {
-                    tracing::debug!(
-                        %status,
-                        secret = %String::from_utf8_lossy(key),
-                        "cannot sync a service account token Secret; retrying"
-                    );
-                    all_synced = false;
+                    let retry_in = report_failure("serviceaccount_tokens_secret", &status);
+                    if is_from_admission(&status) {
+                        refused.insert(key.clone(), self.ctx.env.now_mono().plus(retry_in));
+                    }
+                    delay = delay.min(retry_in);
                 }
             }
         }
-        all_synced
+        delay
     }
 
     /// Syncs one Secret. If it was already up to date, returns the key and revision of its
@@ -206,7 +213,7 @@ impl TokenSecretController {
                     &server_user(),
                     &target,
                     &delete_options,
-                    &server_write_options(),
+                    &controller_write_options(),
                 )
                 .await
             {
@@ -244,11 +251,7 @@ impl TokenSecretController {
                 .for_each(|(key, value)| set_at(&mut new, &["data", key], json!(value)));
             Ok(new)
         });
-        self.ctx
-            .verbs
-            .update(&server_user(), &update, &server_write_options())
-            .await
-            .map(|_| None)
+        self.ctx.update_with_admission(update).await.map(|()| None)
     }
 
     /// Returns the Secret's desired data, in base64. An existing token is kept as long as its

@@ -108,6 +108,15 @@ pub(crate) fn server_write_options() -> WriteOptions {
     }
 }
 
+/// Returns the options for the server's writes that kube-controller-manager makes in Kubernetes.
+/// Admission webhooks and policies can refuse them.
+pub(crate) fn controller_write_options() -> WriteOptions {
+    WriteOptions {
+        is_internal: false,
+        ..server_write_options()
+    }
+}
+
 /// Where a watch starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WatchStart {

@@ -16,9 +16,10 @@ use crate::controllers::api_services::ApiServiceController;
 use crate::controllers::csr::CsrController;
 use crate::controllers::token_secrets::TokenSecretController;
 use crate::controllers::{
-    ControllerContext, admission_config, autoregister, bootstrap, bootstrap_tokens, cleanup, crd,
-    flow_control, front_proxy, identity_lease, ip_addresses, pod_certificates, policy_status, rbac,
-    service_cidrs, storage_migration, trust_bundle, webhook_probe,
+    ControllerContext, admission_config, aggregated_objects, autoregister, bootstrap,
+    bootstrap_tokens, cleanup, crd, flow_control, front_proxy, identity_lease, ip_addresses,
+    pod_certificates, policy_status, rbac, service_cidrs, storage_migration, trust_bundle,
+    webhook_probe,
 };
 use crate::history::recorder;
 use crate::storage::encryption::rotation;
@@ -170,6 +171,13 @@ fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         (
             "identity-lease",
             identity_lease::run(ctx(), parts.server_name.clone()).boxed(),
+        ),
+        (
+            "aggregated-objects",
+            in_cluster(
+                parts,
+                aggregated_objects::run(ctx(), parts.aggregator.clone()),
+            ),
         ),
     ]
 }

@@ -686,3 +686,49 @@ async fn webhook_call_drops_a_trailing_slash_and_follows_redirects() {
         assert_eq!(backend.take_requests().len(), requests);
     }
 }
+
+#[tokio::test]
+async fn webhook_can_refuse_to_fill_a_token_secret_or_an_aggregated_role() {
+    let server = Server::start().await;
+    let backend = MockServer::start_webhook(|r| json!({"allowed": r["name"] != "a"})).await;
+    let overrides = json!({
+        "rules": [{
+            "operations": ["UPDATE"],
+            "apiGroups": ["*"],
+            "apiVersions": ["v1"],
+            "resources": ["secrets", "clusterroles"],
+        }],
+        "matchConditions": [],
+    });
+    let webhook = webhook_spec("w.test.io", backend.client_config("/"), &overrides);
+    server.register_webhooks(VALIDATING, "w", &[webhook]).await;
+    let root_ca = config_map("kube-root-ca.crt", &json!({"ca.crt": "pem"}));
+    server.must_create(CONFIG_MAPS, root_ca).await;
+    let account = json!({"metadata": {"name": "robot"}});
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    server.must_create(accounts, account).await;
+    let secret = json!({
+        "metadata": {"annotations": {"kubernetes.io/service-account.name": "robot"}},
+        "type": "kubernetes.io/service-account-token",
+    });
+    let labels = json!({"rbac.authorization.k8s.io/aggregate-to-view": "true"});
+    let role = json!({"aggregationRule": {"clusterRoleSelectors": [{"matchLabels": labels}]}});
+    for (path, mut object, field) in [
+        ("/api/v1/namespaces/default/secrets", secret, "data"),
+        (
+            "/apis/rbac.authorization.k8s.io/v1/clusterroles",
+            role,
+            "rules",
+        ),
+    ] {
+        // The controllers take them in this order.
+        for name in ["a", "z"] {
+            object["metadata"]["name"] = json!(name);
+            server.must_create(path, object.clone()).await;
+        }
+        server
+            .wait_for_object(&format!("{path}/z"), |_, object| !object[field].is_null())
+            .await;
+        assert_eq!(server.get(&format!("{path}/a")).await.1[field], Value::Null);
+    }
+}

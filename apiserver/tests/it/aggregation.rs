@@ -430,6 +430,16 @@ async fn namespace_is_finalized_only_after_its_aggregated_objects_are_deleted() 
 
     backend.expose_as_service(&server).await;
     server.wait_for_api_service_reason("Passed").await;
+    // The finalizer of a stored object may wait for these, so they go before anything finalizes.
+    let condition = json!({"type": "NamespaceFinalizersRemaining", "status": "True"});
+    let status = json!({"status": {"conditions": [condition]}});
+    server
+        .merge_patch("/api/v1/namespaces/shop/status", &status)
+        .await;
+    kontiki_wait::eventually("the objects are deleted", async || {
+        *objects.lock() == names[2..]
+    })
+    .await;
     assert!(
         finalize()
             .await
@@ -437,7 +447,6 @@ async fn namespace_is_finalized_only_after_its_aggregated_objects_are_deleted() 
             .message()
             .contains("parts/stuck")
     );
-    assert_eq!(*objects.lock(), names[2..]);
     objects.lock().remove(0);
     finalize().await.unwrap();
     assert_eq!(server.get("/api/v1/namespaces/shop").await.0, 404);
