@@ -3,6 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -50,6 +51,10 @@ impl ProcessGroup {
             .args(words)
             .current_dir(dir)
             .env("KUBECONFIG", &env.kubeconfig)
+            .env(
+                "HOME",
+                env.home().context("cannot create a home directory")?,
+            )
             .env("KONTIKI_RUN_DIR", &env.run_dir)
             // Clients would prefer the cluster that this process may be running in.
             .env_remove("KUBERNETES_SERVICE_HOST")
@@ -89,6 +94,31 @@ pub(super) struct CommandEnv {
     pub(super) kubeconfig: PathBuf,
     /// An empty directory for state outside the cluster.
     pub(super) run_dir: PathBuf,
+}
+
+impl CommandEnv {
+    /// Returns a home directory that links to everything in the user's, except for `.kube`. A command
+    /// that ignores `KUBECONFIG` would otherwise act on the user's own cluster.
+    fn home(&self) -> std::io::Result<PathBuf> {
+        let home = self.kubeconfig.with_added_extension("home");
+        if !home.exists() {
+            std::fs::create_dir_all(home.join(".kube"))?;
+            symlink(&self.kubeconfig, home.join(".kube/config"))?;
+            let own = std::env::home_dir().filter(|own| own.is_dir());
+            for entry in own
+                .map(std::fs::read_dir)
+                .transpose()?
+                .into_iter()
+                .flatten()
+            {
+                let entry = entry?;
+                if entry.file_name() != ".kube" {
+                    symlink(entry.path(), home.join(entry.file_name()))?;
+                }
+            }
+        }
+        Ok(home)
+    }
 }
 
 /// Returns the end of a log file, or nothing if it does not exist.

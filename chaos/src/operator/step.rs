@@ -249,4 +249,13 @@ mod tests {
             assert_eq!(error.is::<NotRepeatable>(), is_blamed, "{error:#}");
         }
     }
+
+    #[tokio::test]
+    async fn command_finds_the_kubeconfig_of_the_run_in_its_home_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let runner = runner_in(dir.path(), Router::new()).await;
+        std::fs::write(&runner.env.kubeconfig, "of the run").unwrap();
+        let command = "grep 'of the run' ~/.kube/config";
+        runner.run_shell(command).await.unwrap();
+    }
 }
