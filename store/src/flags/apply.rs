@@ -437,6 +437,7 @@ fn peer_tls(
             cert,
             key,
             group: None,
+            checks_address: !bool_flag(flags, "peer-skip-client-san-verification")?,
         })),
         _ => Err(FlagError::Conflict(
             "https peer URLs need --peer-trusted-ca-file, --peer-cert-file and --peer-key-file"

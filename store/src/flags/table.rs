@@ -587,11 +587,11 @@ const TLS_FLAGS: &[Flag] = &[
         "",
         "members use --peer-cert-file for both incoming and outgoing connections",
     ),
-    ignored(
+    supported(
         "peer-skip-client-san-verification",
         Bool,
         "false",
-        "a connecting peer's address is never checked against its certificate",
+        "Accept a peer whose address does not match its certificate",
     ),
 ];
 
@@ -641,7 +641,7 @@ const HTTP_FLAGS: &[Flag] = &[
         "",
         "Additional URLs to listen on for clients; every listener serves both gRPC and HTTP",
     ),
-    ignored(
+    unsupported(
         "enable-grpc-gateway",
         Bool,
         "true",

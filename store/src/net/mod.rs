@@ -16,6 +16,7 @@
 //! The modules are:
 //!
 //! - `client`, `server`: the two ends of the transport.
+//! - `peer_address`: compares a caller's address with its certificate.
 //! - `spares`: connections to distant members that a candidate opens in advance.
 //! - `connect`, `frame`, `multiplex`: connections, their framing, and concurrent calls on one.
 //! - `tls`, `listen_url`: certificates and listen URLs, which the client port uses too.
@@ -25,6 +26,7 @@ mod connect;
 mod frame;
 pub(crate) mod listen_url;
 mod multiplex;
+mod peer_address;
 mod server;
 mod spares;
 #[cfg(test)]
@@ -36,7 +38,7 @@ use std::time::Duration;
 pub use client::TcpPeerNet;
 use kontiki_base::net::PeerRpc;
 pub use server::PeerServerHandle;
-pub(crate) use server::{Revocation, serve};
+pub(crate) use server::{PeerFilter, serve};
 
 pub use crate::net::tls::PeerTls;
 

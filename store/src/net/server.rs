@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::connect::{Stream, accept, configure_keepalive};
 use super::frame::{self, Frame, FrameReader, FrameWriter, Preface};
 use super::tls::ServerTls;
-use super::{CONNECT_TIMEOUT, Lane, rpc_from_id, rpc_spec};
+use super::{CONNECT_TIMEOUT, Lane, peer_address, rpc_from_id, rpc_spec};
 use crate::metrics::meter::Meter;
 
 /// Maximum time for a client to complete the TLS handshake and send the preface.
@@ -32,19 +32,22 @@ const HANDSHAKE_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_mul(5);
 
 const REVOKED_MESSAGE: &str = "the caller's certificate is revoked: its member was removed";
 
-/// The keys that the listener refuses.
+/// Which callers the listener refuses, although their certificates are valid.
 #[derive(Clone)]
-pub(crate) struct Revocation {
-    pub(crate) keys: RevokedKeys,
+pub(crate) struct PeerFilter {
+    pub(crate) revoked_keys: RevokedKeys,
     /// Selects the calls that are served even to a revoked key.
     pub(crate) is_exempt: fn(PeerRpc, &Bytes) -> bool,
+    /// Whether a caller's address must match its certificate.
+    pub(crate) checks_address: bool,
 }
 
-impl Default for Revocation {
+impl Default for PeerFilter {
     fn default() -> Self {
         Self {
-            keys: RevokedKeys::default(),
+            revoked_keys: RevokedKeys::default(),
             is_exempt: |_, _| false,
+            checks_address: false,
         }
     }
 }
@@ -81,7 +84,7 @@ pub(crate) async fn serve(
     tls: Option<Arc<ServerTls>>,
     handler: Arc<dyn PeerHandler>,
     meter: Option<Meter>,
-    revocation: Revocation,
+    filter: PeerFilter,
 ) -> std::io::Result<PeerServerHandle> {
     let listener = TcpListener::bind(listen).await?;
     let addr = listener.local_addr()?;
@@ -91,7 +94,7 @@ pub(crate) async fn serve(
         ConnectionHandler {
             handler,
             meter,
-            revocation,
+            filter,
         },
     ));
     Ok(PeerServerHandle { addr, task })
@@ -135,7 +138,7 @@ async fn accept_loop(
 struct ConnectionHandler {
     handler: Arc<dyn PeerHandler>,
     meter: Option<Meter>,
-    revocation: Revocation,
+    filter: PeerFilter,
 }
 
 impl ConnectionHandler {
@@ -148,6 +151,12 @@ impl ConnectionHandler {
     ) -> std::io::Result<()> {
         let handshake = async {
             let mut stream = accept(tcp, tls).await?;
+            if let Some(cert) = stream
+                .peer_certificate()
+                .filter(|_| self.filter.checks_address)
+            {
+                peer_address::check(cert, stream.tcp().peer_addr()?.ip()).await?;
+            }
             let preface = Preface::read(&mut stream).await?;
             Ok::<_, Error>((stream, preface))
         };
@@ -223,8 +232,8 @@ impl ConnectionHandler {
         let result = match rpc_from_id(frame.kind) {
             None => Err(format!("unknown RPC kind {}", frame.kind)),
             Some(rpc)
-                if key_id.is_some_and(|id| self.revocation.keys.contains(id))
-                    && !(self.revocation.is_exempt)(rpc, &frame.body) =>
+                if key_id.is_some_and(|id| self.filter.revoked_keys.contains(id))
+                    && !(self.filter.is_exempt)(rpc, &frame.body) =>
             {
                 Err(REVOKED_MESSAGE.into())
             }
@@ -243,7 +252,7 @@ impl ConnectionHandler {
 
     /// Serves a streaming RPC. The last frame reports to the client how the stream ended.
     async fn serve_stream(&self, stream: Stream, preface: Preface) -> std::io::Result<()> {
-        let stream = self.revocation.keys.guard(stream.peer_key_id(), stream);
+        let stream = self.filter.revoked_keys.guard(stream.peer_key_id(), stream);
         let (read_half, write_half) = tokio::io::split(stream);
         let (return_tx, return_rx) = oneshot::channel();
         let writer = Arc::new(Mutex::new(FrameWriter::new(write_half)));

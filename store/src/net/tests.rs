@@ -10,7 +10,7 @@ use kontiki_base::net::{NetError, PeerHandler, PeerNet as _, PeerRpc, PeerStream
 use kontiki_proto::revocation::client_key_id;
 
 use super::tls::{PeerTls, load_peer_client_tls, load_server_tls};
-use super::{RPC_TABLE, Revocation, TcpPeerNet, rpc_from_id, rpc_spec, serve};
+use super::{PeerFilter, RPC_TABLE, TcpPeerNet, rpc_from_id, rpc_spec, serve};
 
 struct EchoHandler;
 
@@ -81,7 +81,7 @@ async fn call_returns_response_or_refusal() {
         None,
         Arc::new(EchoHandler),
         None,
-        Revocation::default(),
+        PeerFilter::default(),
     )
     .await
     .unwrap();
@@ -105,18 +105,21 @@ async fn call_returns_response_or_refusal() {
 }
 
 /// Returns the TLS settings of a member with a certificate from a new CA, and the ID of its key.
-fn member_tls() -> (PeerTls, String) {
+fn member_tls(names: &[&str]) -> (PeerTls, String) {
     let mut ca = rcgen::CertificateParams::default();
     ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let ca = rcgen::CertifiedIssuer::self_signed(ca, rcgen::KeyPair::generate().unwrap()).unwrap();
     let key = rcgen::KeyPair::generate().unwrap();
-    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    let mut params =
+        rcgen::CertificateParams::new(Vec::from_iter(names.iter().map(ToString::to_string)))
+            .unwrap();
     params
         .distinguished_name
         .push(rcgen::DnType::CommonName, "member");
     let cert = params.signed_by(&key, &ca).unwrap();
     let tls = PeerTls {
         group: None,
+        checks_address: false,
         ca: ca.pem().into_bytes().into(),
         cert: cert.pem().into_bytes().into(),
         key: key.serialize_pem().into_bytes().into(),
@@ -126,17 +129,17 @@ fn member_tls() -> (PeerTls, String) {
 
 #[tokio::test]
 async fn revoked_key_is_refused_on_its_open_connection_except_for_exempt_calls() {
-    let (tls, key_id) = member_tls();
-    let revocation = Revocation {
+    let (tls, key_id) = member_tls(&["127.0.0.1"]);
+    let filter = PeerFilter {
         is_exempt: |_, body| body == "exempt",
-        ..Revocation::default()
+        ..PeerFilter::default()
     };
     let server = serve(
         "127.0.0.1:0".parse().unwrap(),
         Some(load_server_tls(&tls.server_options(), &[]).unwrap()),
         Arc::new(EchoHandler),
         None,
-        revocation.clone(),
+        filter.clone(),
     )
     .await
     .unwrap();
@@ -145,7 +148,7 @@ async fn revoked_key_is_refused_on_its_open_connection_except_for_exempt_calls()
     let call = |body: &'static str| net.call(PEER, &addr, PeerRpc::Admin, body.into());
     assert_eq!(call("x").await.unwrap(), "re: x");
 
-    revocation.keys.set([key_id].into());
+    filter.revoked_keys.set([key_id].into());
     let error = call("x").await.unwrap_err().to_string();
     assert!(error.contains("revoked"), "{error}");
     assert_eq!(call("exempt").await.unwrap(), "re: exempt");
@@ -180,7 +183,7 @@ async fn rpcs_addressed_to_another_member_are_refused() {
         None,
         Arc::new(ReplacementMember),
         None,
-        Revocation::default(),
+        PeerFilter::default(),
     )
     .await
     .unwrap();
@@ -226,7 +229,7 @@ async fn stream_is_bidirectional_until_refused() {
         None,
         Arc::new(EchoHandler),
         None,
-        Revocation::default(),
+        PeerFilter::default(),
     )
     .await
     .unwrap();
@@ -258,7 +261,7 @@ async fn client_reconnects_to_restarted_peer() {
         None,
         Arc::new(EchoHandler),
         None,
-        Revocation::default(),
+        PeerFilter::default(),
     )
     .await
     .unwrap();
@@ -283,7 +286,7 @@ async fn client_reconnects_to_restarted_peer() {
             None,
             Arc::new(EchoHandler),
             None,
-            Revocation::default(),
+            PeerFilter::default(),
         )
         .await
         {
@@ -334,7 +337,7 @@ async fn cancelled_calls_do_not_close_connection() {
         None,
         Arc::new(SlowHandler),
         None,
-        Revocation::default(),
+        PeerFilter::default(),
     )
     .await
     .unwrap();
@@ -356,4 +359,32 @@ async fn cancelled_calls_do_not_close_connection() {
     }
     assert_eq!(slow_call.await.unwrap(), Ok("long".into()));
     server.stop().await;
+}
+
+#[tokio::test]
+async fn peer_with_a_certificate_for_another_address_is_refused() {
+    // A connection to 127.0.0.2 comes from 127.0.0.1.
+    for (names, checks_address, is_served) in [
+        (&["127.0.0.2"][..], true, false),
+        (&["127.0.0.2"], false, true),
+        (&["127.0.0.2", "127.0.0.1"], true, true),
+        (&["127.0.0.2", "localhost"], true, true),
+    ] {
+        let (tls, _) = member_tls(names);
+        let server = serve(
+            "127.0.0.2:0".parse().unwrap(),
+            Some(load_server_tls(&tls.server_options(), &[]).unwrap()),
+            Arc::new(EchoHandler),
+            None,
+            PeerFilter {
+                checks_address,
+                ..PeerFilter::default()
+            },
+        );
+        let server = server.await.unwrap();
+        let net = TcpPeerNet::new(Some(load_peer_client_tls(&tls).unwrap()));
+        let url = format!("https://{}", server.addr);
+        let response = net.call(PEER, &url, PeerRpc::Admin, "x".into()).await;
+        assert_eq!(response.is_ok(), is_served, "{names:?}");
+    }
 }

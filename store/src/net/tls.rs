@@ -140,6 +140,8 @@ pub struct PeerTls {
     pub key: Pem,
     /// The organization that marks a member's certificate, if `ca` also signs others.
     pub group: Option<&'static str>,
+    /// Whether the address of a connecting peer must match its certificate.
+    pub checks_address: bool,
 }
 
 impl PeerTls {

@@ -195,8 +195,12 @@ async fn serve(
             certificates.peer_server.clone(),
             node.handler(),
             Some(meter.clone()),
-            crate::net::Revocation {
-                keys: config.revoked_keys.clone(),
+            crate::net::PeerFilter {
+                revoked_keys: config.revoked_keys.clone(),
+                checks_address: config
+                    .peer_tls
+                    .as_ref()
+                    .is_some_and(|tls| tls.checks_address),
                 is_exempt: crate::raft::is_removal_check,
             },
         )

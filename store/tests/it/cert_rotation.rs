@@ -54,6 +54,7 @@ impl CertFiles {
     fn peer_tls(&self) -> PeerTls {
         PeerTls {
             group: None,
+            checks_address: false,
             ca: self.pem("ca.crt"),
             cert: self.pem("peer.crt"),
             key: self.pem("peer.key"),

@@ -343,6 +343,7 @@ impl InstalledServer {
                 cert: Pem::File(cert),
                 key: Pem::File(key),
                 group: None,
+                checks_address: false,
             }
         };
         config.client_tls = Some(tls_for(LeafCert::STORE).server_options());

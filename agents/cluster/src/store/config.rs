@@ -57,6 +57,7 @@ pub fn member_config(args: &MemberArgs, tls: &TlsArgs, env: Arc<dyn Env>) -> Res
         cert: file(&tls.cert),
         key: file(&tls.key),
         group: Some(MASTERS_GROUP),
+        checks_address: false,
     };
     let min_election_timeout = Duration::from_millis(args.election_timeout);
     let timings = Timings {
