@@ -607,3 +607,22 @@ fn version_fails_if_the_cluster_of_a_flag_is_unavailable() {
         assert!(output.starts_with("Client: "), "{output}");
     }
 }
+
+#[test]
+fn snapshot_of_a_member_without_a_quorum_is_saved_only_on_request() {
+    let mut stores = StoreCluster::start(StoreKind::Kontiki, 2);
+    stores.kill(1);
+    let file = stores.dir().join("backup.db");
+    let endpoint = format!("http://{}", stores.endpoint(0));
+    let save = [
+        "snapshot",
+        "save",
+        file.to_str().unwrap(),
+        "--endpoints",
+        &endpoint,
+    ];
+    let refused = kontiki(&save);
+    assert!(refused.stderr.contains("--allow-stale"), "{refused:?}");
+    assert!(!refused.success && !file.exists());
+    kontiki(&[&save[..], &["--allow-stale"]].concat()).expect_ok();
+}

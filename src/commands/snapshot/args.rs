@@ -113,6 +113,10 @@ pub(crate) struct SaveArgs {
     )]
     pub(crate) keep: Option<u32>,
 
+    /// Accept the state of a member without a quorum, which can lack acknowledged writes
+    #[arg(long, conflicts_with = "every")]
+    pub(crate) allow_stale: bool,
+
     #[command(flatten)]
     pub(crate) s3: S3Args,
 }

@@ -72,10 +72,28 @@ async fn save(args: SaveArgs, stop: StopSignal<'_>) -> Result<()> {
             bail!("{destination} is a directory: specify a file in it, or use --every")
         }
         None => {
-            let saved = save_once(&remote, Quorum::Optional, &destination, &env, stop).await?;
+            let quorum = if args.allow_stale {
+                Quorum::Optional
+            } else {
+                Quorum::Required
+            };
+            let saved = save_once(&remote, quorum, &destination, &env, stop).await;
+            let saved = saved.map_err(suggest_stale_snapshot)?;
             println!("{saved}");
             Ok(())
         }
+    }
+}
+
+fn suggest_stale_snapshot(error: SnapshotError) -> anyhow::Error {
+    let message = error.to_string();
+    if message.contains("no quorum") || message.contains("no leader") {
+        anyhow::anyhow!(
+            "{message}. If the quorum is lost for good, `kontiki snapshot save --allow-stale` saves \
+             what a member has"
+        )
+    } else {
+        error.into()
     }
 }
 
@@ -303,12 +321,13 @@ async fn import(args: ImportArgs) -> Result<()> {
     let file = LocalSnapshot::temporary(dir.download_path())?;
     save_once(
         &remote,
-        Quorum::Optional,
+        Quorum::Required,
         &SnapshotLocation::Local(file.path().to_owned()),
         &SystemEnv::new(),
         pin!(terminated()),
     )
-    .await?;
+    .await
+    .map_err(suggest_stale_snapshot)?;
     let bar = ProgressDisplay::new();
     until_terminated(restore_file(
         file.path(),
