@@ -293,7 +293,9 @@ fn k3s_cluster_is_taken_over_and_its_node_is_replaced_under_the_same_name() {
     }
     let [mut c1, mut w1] =
         [("c1", 1), ("w1", 2)].map(|(name, n)| Machine::new(name, &format!("127.25.19.{n}")));
-    let args = json!(["server", "--cluster-domain", "corp"]).to_string();
+    let args = "server --cluster-domain corp --flannel-backend wireguard-native \
+        --kube-apiserver-arg enable-admission-plugins=AlwaysPullImages";
+    let args = json!(Vec::from_iter(args.split(' '))).to_string();
     let node = json!({
         "metadata": {"annotations": {"k3s.io/node-args": args}},
         "spec": {"podCIDR": "10.42.7.0/24", "podCIDRs": ["10.42.7.0/24"]},
@@ -308,7 +310,12 @@ fn k3s_cluster_is_taken_over_and_its_node_is_replaced_under_the_same_name() {
          serving-kube-apiserver.crt ecparam -name prime256v1 -genkey",
         vec![stored_json("minions", "Node", "w1", node)],
     );
-    let printed = c1.install(&format!("{RESTORE} {WITH_KEYS}")).expect_ok();
+    let output = c1.install(&format!("{RESTORE} {WITH_KEYS}"));
+    assert_refused(&c1, &output, "pass --enable-admission-plugins");
+    assert_refused(&c1, &output, "pass --pod-network-backend");
+    let flags = "--enable-admission-plugins AlwaysPullImages --pod-network-backend vxlan";
+    let printed = c1.install(&format!("{RESTORE} {WITH_KEYS} {flags}"));
+    let printed = printed.expect_ok();
     check_old_clients(&c1, &c1);
     c1.wait_for_output("kubectl get service kubernetes", "10.43.0.1");
 

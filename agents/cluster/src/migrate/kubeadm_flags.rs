@@ -42,6 +42,7 @@ const INSTALLATION_FLAGS: &[&str] = &[
 /// The flags that matter only if they do not have kubeadm's value.
 const DEFAULTS: &[(&str, &str)] = &[
     ("allow-privileged", "true"),
+    ("anonymous-auth", "true"),
     ("authorization-mode", "Node,RBAC"),
     ("controllers", "*,bootstrapsigner,tokencleaner"),
     ("enable-admission-plugins", "NodeRestriction"),
@@ -51,6 +52,11 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("requestheader-username-headers", "X-Remote-User"),
     ("secure-port", "6443"),
 ];
+
+/// Returns whether a flag has the value that kubeadm gives it.
+pub(super) fn is_default(name: &str, value: &str) -> bool {
+    DEFAULTS.contains(&(name, value))
+}
 
 /// The name of a flag without its dashes, and its value.
 pub(super) type Flag = (String, String);
@@ -101,7 +107,7 @@ pub(super) fn of_mirror_pod(pod: &Value) -> Vec<Flag> {
                     .unwrap_or("true"),
             )
         });
-        if !INSTALLATION_FLAGS.contains(&name) && !DEFAULTS.contains(&(name, value)) {
+        if !INSTALLATION_FLAGS.contains(&name) && !is_default(name, value) {
             flags.push((name.into(), value.into()));
         }
     }

@@ -11,6 +11,7 @@ use super::kubeadm_flags::{self, Flag};
 pub(super) const REQUIRED_FLAGS: [&str; 2] = ["cluster-cidr", "service-cluster-ip-range"];
 pub(super) const ISSUER_FLAG: &str = "service-account-issuer";
 
+pub(super) const BACKEND_FLAG: &str = "pod-network-backend";
 const NODE_PORTS_FLAG: &str = "service-node-port-range";
 
 /// Flags of the old components whose effect is carried over.
@@ -21,6 +22,20 @@ const HANDLED_FLAGS: [&str; 6] = [
     "node-cidr-mask-size",
     "node-cidr-mask-size-ipv4",
     "node-cidr-mask-size-ipv6",
+];
+
+/// Flags without which the new cluster would allow more, or record less, than the old one.
+const POLICY_FLAGS: [&str; 10] = [
+    "admission-control-config-file",
+    "anonymous-auth",
+    "audit-log-path",
+    "audit-policy-file",
+    "audit-webhook-config-file",
+    "authentication-config",
+    "authorization-config",
+    "authorization-mode",
+    "enable-admission-plugins",
+    "oidc-required-claim",
 ];
 
 /// The value of a flag, and where in the snapshot it was found.
@@ -144,17 +159,34 @@ impl SettingsSources {
         matching.map(|(_, value)| value).collect()
     }
 
-    /// Returns the added flags that are not carried over, as `NAME=VALUE`.
-    pub(super) fn unhandled_flags(&self) -> BTreeSet<String> {
+    /// Returns the flags that the administrator must set, each with what would be lost without it.
+    pub(super) fn protections(&self) -> BTreeMap<String, String> {
         let wireguard = self.k3s_flag("--flannel-backend", "").into_iter();
         let wireguard = wireguard
             .filter(|backend| backend.starts_with("wireguard"))
-            .map(|backend| format!("flannel-backend={backend}: pod traffic is not encrypted"));
+            .map(|_| "encrypts the traffic between pods, which Kontiki cannot".into())
+            .map(|loss| (BACKEND_FLAG.into(), loss));
+        let flags = self.added_flags().into_iter();
+        flags
+            .filter(|(name, value)| !kubeadm_flags::is_default(name, value))
+            .filter_map(|(name, value)| {
+                let flag = match name.as_str() {
+                    // Pod Security admission can refuse privileged pods instead.
+                    "allow-privileged" => "admission-control-config-file",
+                    name => POLICY_FLAGS.into_iter().find(|flag| *flag == name)?,
+                };
+                Some((flag.to_owned(), format!("has --{name}={value}")))
+            })
+            .chain(wireguard)
+            .collect()
+    }
+
+    /// Returns the added flags that are not carried over, as `NAME=VALUE`.
+    pub(super) fn unhandled_flags(&self) -> BTreeSet<String> {
         self.added_flags()
             .into_iter()
             .filter(|(name, _)| !HANDLED_FLAGS.contains(&name.as_str()))
             .map(|(name, value)| format!("{name}={value}"))
-            .chain(wireguard)
             .collect()
     }
 
@@ -240,11 +272,16 @@ impl SettingsSources {
             offer(ISSUER_FLAG, "the cluster domain", issuer.collect());
             offer("cluster-domain", source, domain);
         }
+        let decides_anonymous =
+            |(name, _): &Flag| ["anonymous-auth", "authentication-config"].contains(&name.as_str());
+        if self.k3s_args.is_some() && !self.added_flags().iter().any(decides_anonymous) {
+            offer("anonymous-auth", "the default of k3s", split("false"));
+        }
         let backend_source = match self.k3s_args {
             Some(_) => K3S,
             None => "the cluster has its own CNI plugin",
         };
-        offer("pod-network-backend", backend_source, self.backend());
+        offer(BACKEND_FLAG, backend_source, self.backend());
         found
     }
 }
@@ -283,6 +320,7 @@ mod tests {
         assert_eq!(
             summary(&sources),
             [
+                "anonymous-auth=false",
                 "cluster-cidr=10.1.0.0/16,fd00::/64",
                 "cluster-domain=cluster.local",
                 "node-cidr-mask-size-ipv4=25",

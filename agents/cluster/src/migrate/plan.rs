@@ -14,7 +14,7 @@ use yaml_serde::Value;
 
 use super::objects::Objects;
 use super::old_pki::{K3S, OldPki};
-use super::old_settings::{Found, ISSUER_FLAG, REQUIRED_FLAGS};
+use super::old_settings::{BACKEND_FLAG, Found, ISSUER_FLAG, REQUIRED_FLAGS};
 use crate::backup::restore::RestoreSource;
 use crate::config::file::Settings;
 use crate::config::server::ServerArgs;
@@ -72,8 +72,9 @@ impl Migration {
         })
     }
 
-    /// Fails with everything that prevents the migration.
-    pub(crate) fn check(&self) -> Result<()> {
+    /// Fails with everything that prevents the migration. The new cluster must be as strict as the
+    /// old one, unless the administrator `ignores_settings`.
+    pub(crate) fn check(&self, ignores_settings: bool) -> Result<()> {
         let objects = &self.objects;
         let mut problems = objects.failures.clone();
         if let more @ 1.. = objects.failure_count - problems.len() as u64 {
@@ -104,6 +105,14 @@ impl Migration {
             if !self.found.contains_key(flag) && !self.given.contains_key(flag) {
                 problems.push(format!(
                     "the snapshot does not record the old cluster's {flag}: pass it with --{flag}"
+                ));
+            }
+        }
+        for (flag, protection) in objects.sources.protections() {
+            if !ignores_settings && !self.given.contains_key(flag.as_str()) {
+                problems.push(format!(
+                    "the old cluster {protection}: pass --{flag}, or do without it with \
+                     --ignore-preflight-errors settings"
                 ));
             }
         }
@@ -203,6 +212,9 @@ impl Migration {
         );
         for flag in objects.sources.unhandled_flags() {
             lines.push(format!("        the old control plane's flag --{flag}"));
+        }
+        if objects.sources.protections().contains_key(BACKEND_FLAG) {
+            lines.push("        WireGuard: pod traffic is not encrypted".into());
         }
         if pki.layout.distribution == K3S {
             lines.push(
