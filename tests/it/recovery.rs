@@ -22,7 +22,7 @@ fn install_checks_every_file_before_it_saves_anything() {
     for (flags, expected) in [
         (
             "--authentication-config bad --oidc-client-id kontiki",
-            "--oidc-* flags have no effect",
+            "--oidc-* flags cannot be combined",
         ),
         ("--token-auth-file bad", "not a valid token file"),
         (
@@ -224,6 +224,22 @@ fn restore_does_not_bring_back_access_that_was_revoked_later() {
         format!("kontiki server install --restore {backups} --at {before_removal}")
     };
     restored.take_address_of(&c1);
+    // Nothing says what a damaged later backup has revoked.
+    let snapshots = c1.run("ls backups").expect_ok();
+    let first = snapshots
+        .lines()
+        .find(|name| name.ends_with(".db"))
+        .unwrap();
+    let later = first.replacen("-2", "-3", 1);
+    fs::create_dir(c1.file("own")).unwrap();
+    fs::write(c1.file(&format!("own/{later}")), "damaged").unwrap();
+    let earlier = c1.file(&format!("backups/{first}"));
+    let own = c1.file("own");
+    let damaged = format!("kontiki server install --restore {earlier} --backup-to {own} --dry-run");
+    assert_fails_with(restored.install(&damaged), "regain their access");
+    let accepted = format!("{damaged} --ignore-preflight-errors backup");
+    restored.install(&accepted).expect_ok();
+
     restored.install(&restore("before-rotation")).expect_ok();
     let machines = restored.run("kontiki machine list").expect_ok();
     assert!(

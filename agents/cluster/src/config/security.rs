@@ -557,13 +557,11 @@ impl SecurityArgs {
             .clone()
             .zip(self.oidc_client_id.clone())
         else {
-            // Released versions start with this combination, so it is not an error.
-            if self.has_oidc_options() {
-                tracing::warn!(
-                    "the --oidc-* flags have no effect with --authentication-config: move their \
-                     settings into that file"
-                );
-            }
+            anyhow::ensure!(
+                !self.has_oidc_options(),
+                "the --oidc-* flags cannot be combined with --authentication-config: move their \
+                 settings into that file"
+            );
             return Ok(None);
         };
         Ok(Some(OidcSettings {

@@ -50,10 +50,22 @@ pub(super) fn locations(
     Vec::from_iter(has_later.then_some(restored).into_iter().chain(other))
 }
 
+/// Fails with `error`, which keeps revocations from being read, unless the operator `accepts` that.
+pub(super) fn fail_unless(accepts: bool, error: anyhow::Error) -> Result<()> {
+    anyhow::ensure!(
+        accepts,
+        "{error:#}. Nothing was written. To restore anyway, add --ignore-preflight-errors backup, \
+         and then repeat the removals and rotations"
+    );
+    eprintln!("warning: {error:#}");
+    Ok(())
+}
+
 /// Returns the latest state at `location`, which is a directory of backups or a snapshot in one.
 async fn read_latest(
     location: &SnapshotLocation,
     download: &Path,
+    accepts_loss: bool,
 ) -> Result<Option<RestoreSource>> {
     let dir = location.split_snapshot().map(|(dir, _)| dir);
     let dir = dir.unwrap_or_else(|| location.clone());
@@ -65,11 +77,19 @@ async fn read_latest(
         }
         listed => listed?,
     };
-    let Some(newest) = listing.snapshots.last() else {
+    let newest = listing.snapshots.last();
+    if let Some((name, cause)) = listing.unreadable.last_key_value()
+        && newest.is_none_or(|newest| newest.name < *name)
+    {
+        anyhow::ensure!(accepts_loss, "{name}: {cause}");
+        eprintln!("warning: what {name} has revoked is valid again: {cause}");
+    }
+    let Some(newest) = newest else {
         return Ok(None);
     };
     match RestoreSource::latest(location, download.into()).await {
         Ok(latest) => Ok(Some(latest)),
+        Err(error) if !accepts_loss => Err(error),
         Err(error) => {
             eprintln!(
                 "warning: machines and logins that were removed after {} regain their access, \
@@ -86,18 +106,21 @@ async fn read_latest(
 /// Returns the cluster's own records from the latest state at any of `locations`, if that is later
 /// than `restored`, which has the revision `revision`.
 ///
-/// Damaged backups are a reason to restore an earlier state, so they only cause a warning.
+/// Fails if a later backup cannot be read, unless the operator `accepts_loss` of its revocations.
 pub(super) async fn find(
     locations: &[SnapshotLocation],
     restored: &Entries,
     mut revision: Revision,
     download: &Path,
-) -> Option<Entries> {
-    let cluster = cluster_of(restored)?;
+    accepts_loss: bool,
+) -> Result<Option<Entries>> {
+    let Some(cluster) = cluster_of(restored) else {
+        return Ok(None);
+    };
     let mut found = None;
     for location in locations {
         let read = async {
-            match read_latest(location, download).await? {
+            match read_latest(location, download, accepts_loss).await? {
                 Some(latest) => anyhow::Ok(Some((latest.revision()?, latest.entries()?))),
                 None => Ok(None),
             }
@@ -111,11 +134,14 @@ pub(super) async fn find(
                 found = Some(state);
             }
             Ok(_) => {}
-            Err(error) => eprintln!(
-                "warning: machines and logins that were removed after the backup regain their \
-                 access, because the later backups in {location} cannot be read: {error:#}"
-            ),
+            Err(error) => {
+                let error = error.context(format!(
+                    "machines and logins that were removed after the backup would regain their \
+                     access, because the later backups in {location} cannot be read"
+                ));
+                fail_unless(accepts_loss, error)?;
+            }
         }
     }
-    found
+    Ok(found)
 }

@@ -79,6 +79,7 @@ impl Restore {
         let later_download = download.with_added_extension("later");
         let source =
             RestoreSource::fetch(&location, flags.at, download, flags.skip_hash_check).await?;
+        let ignored = installer.args.ignore_preflight_errors.clone();
         let stored_cas = source.value(CAS_KEY)?;
         if stored_cas.is_none() && is_upstream_snapshot(&source)? {
             let cluster_keys = key.new_cluster_key()?;
@@ -92,7 +93,7 @@ impl Restore {
             )
             .await?;
             report(&migration.report());
-            migration.check()?;
+            migration.check(ignored.contains(&Check::Settings))?;
             if migration.loses_encryption() {
                 eprintln!("warning: {PLAINTEXT_WARNING}");
             }
@@ -116,16 +117,21 @@ impl Restore {
             "--restore-pki is only for a snapshot of kubeadm or k3s, and Kontiki wrote this one"
         );
         check_policy(installer, &source).await?;
-        let is_key_lost = installer
-            .args
-            .ignore_preflight_errors
-            .contains(&Check::Encryption);
+        let is_key_lost = ignored.contains(&Check::Encryption);
+        let accepts_loss = ignored.contains(&Check::Backup);
         let args = installer.service_args()?;
         let mut entries = source.entries()?;
         let own_backups = args.backups().map(|backups| locate(&backups.location));
         let locations = later_backups::locations(location, flags.at, own_backups.transpose()?);
         let revision = source.revision()?;
-        let later = later_backups::find(&locations, &entries, revision, &later_download).await;
+        let later = later_backups::find(
+            &locations,
+            &entries,
+            revision,
+            &later_download,
+            accepts_loss,
+        );
+        let later = later.await?;
         if !is_key_lost {
             ensure_latest_key(&entries, later.as_ref(), key, &args)?;
         }
@@ -142,7 +148,7 @@ impl Restore {
         if !is_key_lost {
             check_decryptable(&entries, &importer).await?;
         }
-        let (cas, outcome) = restore_cas(&entries, later.as_ref(), &importer, is_key_lost).await?;
+        let (cas, outcome) = restore_cas(&entries, later.as_ref(), &importer, &ignored).await?;
         report(&outcome);
         let mut is_changed = is_key_lost && drop_lost_values(&mut entries, &importer).await;
         if let Some(later) = &later {
@@ -270,8 +276,9 @@ async fn restore_cas(
     entries: &Entries,
     later: Option<&Entries>,
     importer: &ObjectImporter,
-    is_key_lost: bool,
+    ignored: &[Check],
 ) -> Result<(CaSet, String)> {
+    let is_key_lost = ignored.contains(&Check::Encryption);
     const NEW_CAS: &str = "creating new CAs. Nodes and users must join with new tokens";
     let Some(stored) = entries.get(CAS_KEY.as_bytes()) else {
         let outcome = format!("the snapshot is not from an installed cluster: {NEW_CAS}");
@@ -281,7 +288,17 @@ async fn restore_cas(
         CaSet::from_json(&stored.value).context("cannot load the CAs from the snapshot")?;
     match decrypt_cas(entries, &stored, importer).await {
         Ok(cas) => {
-            let cas = latest_cas(cas, later, importer).await;
+            let cas = match rotated_cas(&cas, later, importer).await {
+                Ok(rotated) => rotated.unwrap_or(cas),
+                Err(error) => {
+                    let error = error.context(
+                        "retired CAs would be valid again, because the new ones cannot be read",
+                    );
+                    let accepts = is_key_lost || ignored.contains(&Check::Backup);
+                    later_backups::fail_unless(accepts, error)?;
+                    cas
+                }
+            };
             let outcome = "the snapshot is from an installed cluster: its objects and CAs are kept";
             // Replace the peer CA, so that members of the old cluster that come back are rejected.
             Ok((cas.with_regenerated(CaKind::Peer)?, outcome.into()))
@@ -298,22 +315,19 @@ async fn restore_cas(
 
 /// Returns the CAs of the `later` state if they have been rotated, so that a restore does not make
 /// the retired `restored` ones valid again.
-async fn latest_cas(restored: CaSet, later: Option<&Entries>, importer: &ObjectImporter) -> CaSet {
+async fn rotated_cas(
+    restored: &CaSet,
+    later: Option<&Entries>,
+    importer: &ObjectImporter,
+) -> Result<Option<CaSet>> {
     let Some((later, stored)) = later.and_then(|it| Some((it, it.get(CAS_KEY.as_bytes())?))) else {
-        return restored;
+        return Ok(None);
     };
-    let rotated = match CaSet::from_json(&stored.value) {
-        Ok(stored) if stored.step <= restored.step => return restored,
-        Ok(stored) => decrypt_cas(later, &stored, importer).await,
-        Err(error) => Err(error),
-    };
-    rotated.unwrap_or_else(|error| {
-        eprintln!(
-            "warning: the CAs were rotated after this backup, but the new ones cannot be read \
-             ({error:#}). Run `kontiki ca rotate` again"
-        );
-        restored
-    })
+    let stored = CaSet::from_json(&stored.value)?;
+    if stored.step <= restored.step {
+        return Ok(None);
+    }
+    decrypt_cas(later, &stored, importer).await.map(Some)
 }
 
 /// Returns a new cluster key in place of one that cannot be opened, because of `error`. Fails if

@@ -23,7 +23,7 @@ use super::profile::MASTERS_GROUP;
 /// The role that a join token grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Role {
-    /// Join as a server or witness, which receives the cluster's CA keys. Also valid for the roles
+    /// Join as a witness, or as a server, which receives the CA keys. Also valid for the roles
     /// agent and admin
     Server,
     /// Join as a node
