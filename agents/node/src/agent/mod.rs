@@ -9,7 +9,7 @@
 mod device_tests;
 mod error;
 mod housekeeping;
-mod refused;
+pub(crate) mod refused;
 pub(crate) mod start;
 
 use std::future::Future;

@@ -67,8 +67,8 @@ pub use prepare::{
     refresh,
 };
 pub(crate) use reclaim::purge_trash;
-pub(crate) use remove::unmount_below;
 pub use remove::{release, remove};
+pub(crate) use remove::{unmount_below, unmount_csi_volumes};
 pub use sources::{build_volume_files, has_api_source};
 pub use stats::pvc_usage;
 pub(crate) use stats::volume_state;

@@ -34,6 +34,20 @@ pub async fn release(root_dir: &RootDir, uid: &str) -> io::Result<()> {
     .await
 }
 
+/// Unmounts all persistent CSI volumes without their drivers, whose pods may have stopped. The
+/// records stay, as after a reboot, so a pod that starts again gets its volumes back.
+///
+/// # Errors
+/// Returns the first failure. All other volumes have still been unmounted.
+pub(crate) async fn unmount_csi_volumes(root_dir: &RootDir) -> io::Result<()> {
+    let dirs = csi::mount_dirs(root_dir).await?;
+    let tasks = Vec::from_iter(
+        dirs.iter()
+            .map(|dir| blocking::change_volume(dir, unmount_below)),
+    );
+    futures::future::join_all(tasks).await.into_iter().collect()
+}
+
 async fn tear_down(root_dir: &RootDir, uid: &str, subdirs: Vec<PathBuf>) -> io::Result<()> {
     if uid.is_empty() {
         // An empty UID would select the directory of all pods.

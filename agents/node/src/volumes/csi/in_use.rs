@@ -20,10 +20,11 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::paths::{CSI_VOLUMES_DIR, RECORD_FILE, TARGET_DIR, volume_dir_of};
+use super::paths::{CSI_VOLUMES_DIR, GLOBAL_MOUNT_DIR, RECORD_FILE, TARGET_DIR, volume_dir_of};
 use crate::host::blocking::KeyedLocks;
 use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint};
+use crate::volumes::paths::SUB_PATHS_DIR;
 
 /// The directory of the [`StagedVolume`] records, relative to the data directory.
 const STAGED_DIR: &str = "drivers/staged";
@@ -78,6 +79,10 @@ pub(super) struct StagedVolume {
     /// The volume handle.
     pub(super) volume: String,
     pub(super) path: PathBuf,
+    /// The UID of the VolumeAttachment under which the volume was staged. Earlier versions did not
+    /// record it.
+    #[serde(default)]
+    pub(super) attachment_uid: Option<String>,
 }
 
 impl VolumeRecord {
@@ -92,6 +97,7 @@ impl VolumeRecord {
             driver: self.driver.clone(),
             volume: self.volume.clone(),
             path: self.staging.clone()?,
+            attachment_uid: None,
         })
     }
 }
@@ -181,6 +187,25 @@ pub(super) async fn all_records(root_dir: &RootDir) -> io::Result<Vec<ReadRecord
     })
     .await;
     Ok(pods?.into_iter().flatten().collect())
+}
+
+/// Returns the directories below which this node has mounted the file systems of persistent CSI
+/// volumes. None is itself a mount point, which could be broken.
+pub(in crate::volumes) async fn mount_dirs(root_dir: &RootDir) -> io::Result<BTreeSet<PathBuf>> {
+    let mut dirs = BTreeSet::new();
+    for (dir, record) in all_records(root_dir).await?.into_iter().flatten() {
+        if !record.inline {
+            let pod_dir = dir.ancestors().nth(CSI_VOLUMES_DIR.split('/').count() + 1);
+            dirs.extend(pod_dir.map(|pod_dir| pod_dir.join(SUB_PATHS_DIR)));
+            dirs.insert(dir);
+        }
+    }
+    for staged in staged_volumes(root_dir).await?.into_iter().flatten() {
+        if staged.path.ends_with(GLOBAL_MOUNT_DIR) {
+            dirs.extend(staged.path.parent().map(Path::to_owned));
+        }
+    }
+    Ok(dirs)
 }
 
 pub(super) async fn has_reported_volumes() -> bool {

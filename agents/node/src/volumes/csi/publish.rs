@@ -148,6 +148,7 @@ impl PublishParams<'_> {
             .into()
     }
 
+    /// Also returns the UID of the VolumeAttachment, if the volume has one.
     async fn build_request(
         self,
         volume_dir: &Path,
@@ -155,17 +156,18 @@ impl PublishParams<'_> {
         driver_spec: &CSIDriverSpec,
         capabilities: &[NodeCapability],
         objects: &ObjectCache,
-    ) -> anyhow::Result<wire::NodePublishVolumeRequest> {
+    ) -> anyhow::Result<(wire::NodePublishVolumeRequest, Option<String>)> {
         let source = self.source;
         let client = objects.client();
         let requires_attach = !record.inline && driver_spec.attach_required != Some(false);
+        let (publish_context, attachment_uid) = if requires_attach {
+            publish_context(self, driver_spec, objects).await?
+        } else {
+            (HashMap::new(), None)
+        };
         let mut request = wire::NodePublishVolumeRequest {
             volume_id: source.volume_handle.clone(),
-            publish_context: if requires_attach {
-                publish_context(self, driver_spec, objects).await?
-            } else {
-                HashMap::new()
-            },
+            publish_context,
             staging_target_path: record
                 .staging
                 .as_deref()
@@ -187,7 +189,7 @@ impl PublishParams<'_> {
             };
             destination.insert(TOKENS_KEY.to_owned(), tokens);
         }
-        Ok(request)
+        Ok((request, attachment_uid))
     }
 
     /// A driver with `VOLUME_MOUNT_GROUP` applies the pod's `fsGroup` itself, as a mount option.
@@ -239,7 +241,7 @@ pub(in crate::volumes) async fn republish(
     let driver = Driver::find(root_dir, &record.driver).await?;
     let driver_spec = csi_driver_spec(&record.driver, record.inline, objects).await?;
     let capabilities = driver.node_capabilities().await?;
-    let request = params
+    let (request, _) = params
         .build_request(&volume_dir, &record, &driver_spec, &capabilities, objects)
         .await?;
     driver
@@ -301,12 +303,17 @@ pub(in crate::volumes) async fn publish(
         // The scheduler must learn of the new limit before it places the pod's replacement.
         Box::pin(limits::refresh(&driver.name, node_name, root_dir, client)).await;
     }
-    let request = request?;
-    if let Some(staged) = record.staged_volume()
-        && !is_mounted_for_a_pod(&staged.path, root_dir).await?
-    {
-        let request = stage_request(source, &request, client).await?;
-        staging::stage(&driver, &staged, request, root_dir).await?;
+    let (request, attachment_uid) = request?;
+    if let Some(mut staged) = record.staged_volume() {
+        staged.attachment_uid = attachment_uid;
+        Box::pin(staging::unstage_if_stale(
+            &staged, node_name, root_dir, client,
+        ))
+        .await?;
+        if !is_mounted_for_a_pod(&staged.path, root_dir).await? {
+            let request = stage_request(source, &request, client).await?;
+            staging::stage(&driver, &staged, request, root_dir).await?;
+        }
     }
     let writable = !request.readonly;
     publish_and_record(&driver, request, &mut record, &record_file).await?;
@@ -455,13 +462,13 @@ async fn get_attachment(
     bail!("the volume is not attached to this node yet")
 }
 
-/// Returns the attachment metadata from the volume's VolumeAttachment for this node. Bypasses the
-/// cache, because the volume may be in the process of detaching.
+/// Returns the attachment metadata and the UID of the volume's VolumeAttachment for this node.
+/// Bypasses the cache, because the volume may be in the process of detaching.
 async fn publish_context(
     params: PublishParams<'_>,
     driver_spec: &CSIDriverSpec,
     objects: &ObjectCache,
-) -> anyhow::Result<HashMap<String, String>> {
+) -> anyhow::Result<(HashMap<String, String>, Option<String>)> {
     let node_name = meta::node_name(params.pod);
     let volume_attachment = get_attachment(params.source, node_name, objects.client()).await?;
     let metadata = &volume_attachment.metadata;
@@ -473,7 +480,10 @@ async fn publish_context(
         .unwrap_or_default();
     limits::check_attachment(&status, params.pod, driver_spec, objects.now())?;
     match status.attach_error.and_then(|e| e.message) {
-        _ if status.attached => Ok(status.attachment_metadata.into_iter().flatten().collect()),
+        _ if status.attached => {
+            let context = status.attachment_metadata.into_iter().flatten().collect();
+            Ok((context, metadata.uid.clone()))
+        }
         Some(message) => Err(anyhow!(
             "the volume cannot be attached to this node: {message}"
         )),

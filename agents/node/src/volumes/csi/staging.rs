@@ -8,16 +8,18 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
-use k8s_openapi::api::core::v1::CSIPersistentVolumeSource;
+use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod};
+use kontiki_client::api::{Client, Scope};
 use kontiki_client::csi::with_rpc_timeout;
+use kontiki_model::{Kind, meta};
 use kontiki_proto::csi as wire;
 
 use super::driver::{Driver, absolute_path_string, driver_error, is_final};
 use super::in_use::{self, StagedVolume};
 use super::paths;
-use crate::host::paths::RootDir;
+use crate::host::paths::{RootDir, pod_dir};
 use crate::host::{blocking, checkpoint};
 use crate::volumes::context::VolumeContext;
 
@@ -163,6 +165,52 @@ pub(super) async fn unstage_if_unused(
     if !unused.iter().any(|volume| volume.path == staged.path) {
         return Ok(());
     }
+    unstage(staged, root_dir).await
+}
+
+/// Unstages a volume that was detached since it was staged, as after a failover. That mount has
+/// lost its device or caches outdated data, but a driver would report it as staged. The caller holds
+/// the volume's lock.
+pub(super) async fn unstage_if_stale(
+    wanted: &StagedVolume,
+    node_name: &str,
+    root_dir: &RootDir,
+    client: &Client,
+) -> anyhow::Result<()> {
+    let file = in_use::staged_record_file(root_dir, &wanted.path);
+    // `record` replaces an unreadable file.
+    let existing = checkpoint::load::<StagedVolume>(&file).await.ok().flatten();
+    let staged_under = existing.and_then(|existing| existing.attachment_uid);
+    if staged_under.is_none() || staged_under == wanted.attachment_uid {
+        return Ok(());
+    }
+    let mut users = in_use::all_records(root_dir).await?;
+    users.retain(|entry| {
+        entry.as_ref().is_ok_and(|(_, record)| {
+            !record.waiting && record.staging.as_ref() == Some(&wanted.path)
+        })
+    });
+    if users.is_empty() {
+        return unstage(wanted, root_dir).await;
+    }
+    // A failover ends all pods that use the volume. If one goes on, only the VolumeAttachment was
+    // created again, as after a restore.
+    let scope = Scope {
+        field_selector: format!("spec.nodeName={node_name}"),
+        ..Scope::default()
+    };
+    for pod in client.list(Kind::Pod, &scope).await?.1 {
+        let pod: Pod = pod.parse()?;
+        let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
+        let is_user = users.iter().flatten().any(|(d, _)| d.starts_with(&dir));
+        if is_user && !meta::is_deleting(&pod.metadata) && !meta::is_terminal(&pod) {
+            return Ok(());
+        }
+    }
+    bail!("the volume was detached while a terminated pod had it mounted; waiting for that unmount")
+}
+
+async fn unstage(staged: &StagedVolume, root_dir: &RootDir) -> anyhow::Result<()> {
     let request = wire::NodeUnstageVolumeRequest {
         volume_id: staged.volume.clone(),
         staging_target_path: absolute_path_string(&staged.path),

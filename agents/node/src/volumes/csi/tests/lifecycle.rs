@@ -12,11 +12,14 @@ use tonic::Code;
 
 use super::*;
 use crate::api::events::NodeEventRecorder;
+use crate::config::NodeConfig;
 use crate::eviction::headroom::Headroom;
+use crate::runtime::PodRuntime;
 use crate::volumes::VolumeContext;
 use crate::volumes::csi::{Driver, node_info, run_csi_tasks};
 
 mod expansion;
+mod failover;
 mod limits;
 mod paths;
 mod registration;
@@ -91,6 +94,25 @@ impl Fixture {
         node_info::install(&driver, "n1", &self.root_dir, &self.client)
             .await
             .unwrap();
+    }
+
+    fn node_config(&self, runtime: Arc<dyn PodRuntime>) -> NodeConfig {
+        NodeConfig {
+            name: "n1".into(),
+            api: self.api.clone(),
+            runtime,
+            listen: None,
+            node_ip: "127.0.0.1".parse().unwrap(),
+            data_dir: self.root_dir.data_dir().to_owned(),
+            log_dir: self.dir.path().join("logs"),
+            cgroup_parent: "/kubepods".into(),
+            network: Default::default(),
+            cluster_dns: None,
+            labels: Default::default(),
+            capacity: None,
+            policy: Default::default(),
+            env: Arc::new(SystemEnv::new()),
+        }
     }
 
     fn get(&self, key: &str) -> Value {

@@ -4,7 +4,6 @@ use kontiki_wait::until;
 
 use super::*;
 use crate::NodeAgent;
-use crate::config::NodeConfig;
 use crate::runtime::hollow::{HollowOptions, HollowRuntime};
 
 impl Fixture {
@@ -72,24 +71,9 @@ async fn pod_fails_when_its_node_stays_exhausted() {
         .pods
         .insert("p".into(), json!(pod_started_in(2000)));
     let env = Arc::new(SystemEnv::new());
-    let runtime = Arc::new(HollowRuntime::new(env.clone(), HollowOptions::default()));
+    let runtime = Arc::new(HollowRuntime::new(env, HollowOptions::default()));
     runtime.require_volumes();
-    let config = NodeConfig {
-        name: "n1".into(),
-        api: f.api.clone(),
-        runtime,
-        listen: None,
-        node_ip: "127.0.0.1".parse().unwrap(),
-        data_dir: f.root_dir.data_dir().to_owned(),
-        log_dir: f.dir.path().join("logs"),
-        cgroup_parent: "/kubepods".into(),
-        network: Default::default(),
-        cluster_dns: None,
-        labels: Default::default(),
-        capacity: None,
-        policy: Default::default(),
-        env,
-    };
+    let config = f.node_config(runtime);
     let status = || f.server.state().pods["p"]["status"].clone();
     let failed = until("the pod fails", || status()["phase"] == "Failed");
     Box::pin(NodeAgent::run(config, failed)).await.unwrap();
