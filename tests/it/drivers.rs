@@ -79,7 +79,8 @@ impl Drop for BackingStore {
         let staged = self
             .volumes()
             .into_iter()
-            .filter_map(|volume| std::fs::read_to_string(volume.join("staged")).ok());
+            .flat_map(|volume| [1, 2].map(|n| volume.join(format!("staged-id-of-node-{n}"))))
+            .filter_map(|file| std::fs::read_to_string(file).ok());
         staged
             .filter(|path| path.starts_with("/dev/loop"))
             .for_each(|device| drop(Command::new("losetup").args(["-d", &device]).status()));

@@ -35,10 +35,10 @@ spec:
 "#;
 
 /// Stops a process until it is dropped.
-struct Stopped(String);
+pub(crate) struct Stopped(String);
 
 impl Stopped {
-    fn new(pid: String) -> Self {
+    pub(crate) fn new(pid: String) -> Self {
         let status = Command::new("kill").args(["-STOP", &pid]).status();
         assert!(status.is_ok_and(|status| status.success()));
         Self(pid)

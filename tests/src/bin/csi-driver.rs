@@ -3,6 +3,10 @@
 //! Volumes are directories and loop devices in the directory `STORE`, which all nodes share like a
 //! disk array. The driver appends each operation to the file `journal` there, and a `WRONG` line
 //! for any call that arrives out of order.
+//!
+//! A volume with a file system type is one image. Each node mounts it through its own loop device,
+//! and so has its own cache. A detach makes that device fail, as when an array revokes a node's
+//! access, unless the file `no-fencing` exists in the store.
 
 use std::fs;
 use std::io::Write as _;
@@ -14,7 +18,13 @@ use kontiki_proto::csi::identity_server::{Identity, IdentityServer};
 use kontiki_proto::csi::node_server::{Node, NodeServer};
 use kontiki_proto::csi::volume_capability::AccessType;
 use kontiki_proto::csi::*;
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use tonic::{Request, Response, Status};
+
+const REVOKE_SCRIPT: &str = include_str!("../../python/revoke_disk.py");
+/// The minimum for XFS. Images are sparse.
+const IMAGE_BYTES: u64 = 300 << 20;
+const LOOP_MAJOR: u64 = 7;
 
 #[derive(Clone)]
 struct Driver {
@@ -55,7 +65,33 @@ fn unmount(path: &str) -> Result<(), Status> {
     }
 }
 
+/// The loop device is released with the last mount.
+fn mount_image(image: &str, fs_type: &str, path: &str) -> Result<(), Status> {
+    if is_mounted(path) {
+        return Ok(());
+    }
+    // `mount -o loop` would reuse another node's device.
+    let device = run_command("losetup", &["--find", "--show", image])?;
+    // All nodes share one kernel, in which XFS refuses a second mount with the same UUID.
+    let options = if fs_type == "xfs" { "nouuid" } else { "rw" };
+    let mounted = run_command("mount", &["-t", fs_type, "-o", options, &device, path]);
+    run_command("losetup", &["--detach", &device])?;
+    mounted.map(drop)
+}
+
+fn fs_type(capability: Option<&VolumeCapability>) -> Option<&str> {
+    match capability?.access_type.as_ref()? {
+        AccessType::Mount(mount) if !mount.fs_type.is_empty() => Some(&mount.fs_type),
+        _ => None,
+    }
+}
+
 impl Driver {
+    /// Returns the name of the state that says where this node has staged a volume.
+    fn staged(&self) -> String {
+        format!("staged-{}", self.node_id)
+    }
+
     fn file(&self, volume: &str, name: &str) -> String {
         self.store_dir
             .join(volume)
@@ -168,6 +204,13 @@ impl Controller for Driver {
             fs::File::create(self.file(&req.name, "disk"))?
                 .set_len(capacity_bytes.unsigned_abs())?;
         }
+        let image = self.file(&req.name, "image");
+        if let Some(fs_type) = fs_type(req.volume_capabilities.first())
+            && !Path::new(&image).exists()
+        {
+            fs::File::create(&image)?.set_len(IMAGE_BYTES)?;
+            run_command(&format!("/usr/sbin/mkfs.{fs_type}"), &["-q", &image])?;
+        }
         self.finish(
             "create",
             &req.name,
@@ -208,6 +251,11 @@ impl Controller for Driver {
             "attach to a second node",
         )?;
         self.write_state(&req.volume_id, "attached", &req.node_id)?;
+        // The name of the link identifies the node's loop devices.
+        let link = self.file(&req.volume_id, &format!("{}.image", req.node_id));
+        if fs_type(req.volume_capability.as_ref()).is_some() && !Path::new(&link).exists() {
+            fs::hard_link(self.file(&req.volume_id, "image"), link)?;
+        }
         self.finish(
             "attach",
             &req.volume_id,
@@ -227,11 +275,18 @@ impl Controller for Driver {
             .store_dir
             .join(format!("dead-{}", req.node_id))
             .exists();
-        self.require(
-            node_is_dead || self.read_state(&req.volume_id, "staged").is_empty(),
-            "detach while mounted",
-        )?;
-        self.write_state(&req.volume_id, "attached", "")?;
+        let staged = self.read_state(&req.volume_id, &format!("staged-{}", req.node_id));
+        self.require(node_is_dead || staged.is_empty(), "detach while mounted")?;
+        let link = format!("{}/{}.image", req.volume_id, req.node_id);
+        if self.store_dir.join(&link).exists() {
+            if !self.store_dir.join("no-fencing").exists() {
+                run_command("python3", &["-c", REVOKE_SCRIPT, &link])?;
+            }
+            fs::remove_file(self.store_dir.join(link))?;
+        }
+        if self.read_state(&req.volume_id, "attached") == req.node_id {
+            self.write_state(&req.volume_id, "attached", "")?;
+        }
         self.finish(
             "detach",
             &req.volume_id,
@@ -297,13 +352,17 @@ impl Node for Driver {
                 && req.publish_context.get("at") == Some(&self.node_id),
             "stage before attach",
         )?;
-        if !Path::new(&disk).exists() {
+        if let Some(fs_type) = fs_type(req.volume_capability.as_ref()) {
+            let link = self.file(id, &format!("{}.image", self.node_id));
+            mount_image(&link, fs_type, &req.staging_target_path)?;
+            self.write_state(id, &self.staged(), &req.staging_target_path)?;
+        } else if !Path::new(&disk).exists() {
             bind_mount(&self.file(id, "data"), &req.staging_target_path)?;
-            self.write_state(id, "staged", &req.staging_target_path)?;
-        } else if self.read_state(id, "staged").is_empty() {
+            self.write_state(id, &self.staged(), &req.staging_target_path)?;
+        } else if self.read_state(id, &self.staged()).is_empty() {
             self.write_state(
                 id,
-                "staged",
+                &self.staged(),
                 &run_command("losetup", &["--find", "--show", &disk])?,
             )?;
         }
@@ -315,13 +374,16 @@ impl Node for Driver {
         request: Request<NodeUnstageVolumeRequest>,
     ) -> RpcResult<NodeUnstageVolumeResponse> {
         let req = request.into_inner();
-        match self.read_state(&req.volume_id, "staged") {
+        if self.store_dir.join("busy").exists() {
+            return Err(Status::internal("the volume is busy"));
+        }
+        match self.read_state(&req.volume_id, &self.staged()) {
             device if device.starts_with("/dev/loop") => {
                 drop(run_command("losetup", &["--detach", &device])?)
             }
             _ => unmount(&req.staging_target_path)?,
         }
-        self.write_state(&req.volume_id, "staged", "")?;
+        self.write_state(&req.volume_id, &self.staged(), "")?;
         self.finish("unstage", &req.volume_id, NodeUnstageVolumeResponse {})
     }
 
@@ -330,7 +392,7 @@ impl Node for Driver {
         request: Request<NodePublishVolumeRequest>,
     ) -> RpcResult<NodePublishVolumeResponse> {
         let req = request.into_inner();
-        let staged = self.read_state(&req.volume_id, "staged");
+        let staged = self.read_state(&req.volume_id, &self.staged());
         let target = Path::new(&req.target_path);
         if staged.starts_with("/dev/loop") {
             fs::write(target, "")?
@@ -390,6 +452,14 @@ async fn main() -> anyhow::Result<()> {
         store_dir: store.into(),
         node_id: format!("id-of-{node}"),
     };
+    // A container has only the device files that existed when it started.
+    for minor in 0..256 {
+        let path = format!("/dev/loop{minor}");
+        if !Path::new(&path).exists() {
+            let device = makedev(LOOP_MAJOR, minor);
+            mknod(path.as_str(), SFlag::S_IFBLK, Mode::S_IRWXU, device)?;
+        }
+    }
     let _ = fs::remove_file(socket);
     let incoming =
         tokio_stream::wrappers::UnixListenerStream::new(tokio::net::UnixListener::bind(socket)?);
