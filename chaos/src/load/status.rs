@@ -31,6 +31,9 @@ pub struct StatusClient {
     run: Arc<RunContext>,
     member: usize,
     server: ServerClient,
+    /// Whether an earlier binary has created the cluster. It then gets no cluster key, which would
+    /// prevent a rollback.
+    is_upgraded: bool,
     /// When the last request was sent that got a clean report, or 0 if the last report was not.
     last_clean: AtomicU64,
     /// When the last report arrived that was not clean.
@@ -38,11 +41,17 @@ pub struct StatusClient {
 }
 
 impl StatusClient {
-    pub fn new(run: Arc<RunContext>, member: usize, server: ServerClient) -> Self {
+    pub fn new(
+        run: Arc<RunContext>,
+        member: usize,
+        server: ServerClient,
+        is_upgraded: bool,
+    ) -> Self {
         Self {
             run,
             member,
             server,
+            is_upgraded,
             last_clean: AtomicU64::new(0),
             last_problem: AtomicU64::new(0),
         }
@@ -96,9 +105,10 @@ impl StatusClient {
             Ok(reported) => (sample.problems, sample.alerts) = reported,
             Err(error) => sample.error = Some(format!("{error:#}")),
         }
-        // A cluster that is being rolled back and forth cannot have a cluster key yet.
-        for problems in [&mut sample.problems, &mut sample.alerts] {
-            problems.retain(|problem| problem.cause != "cluster-key");
+        if self.is_upgraded {
+            for problems in [&mut sample.problems, &mut sample.alerts] {
+                problems.retain(|problem| problem.cause != "cluster-key");
+            }
         }
         sample.returned_at = self.run.now();
         sample

@@ -82,7 +82,8 @@ impl Users {
         }
         let mut statuses = Vec::new();
         for (member, server) in servers.into_iter().filter(|_| plan.workload.status) {
-            statuses.push(Arc::new(StatusClient::new(run.clone(), member, server)));
+            let client = StatusClient::new(run.clone(), member, server, cluster.is_upgraded);
+            statuses.push(Arc::new(client));
         }
         debug_assert!(
             run.started_at.get().is_none(),

@@ -147,6 +147,8 @@ pub(crate) struct LocalCluster {
     /// Whether the cluster was set up with `install`, as opposed to flags and certificates from the
     /// harness.
     pub(crate) installed: bool,
+    /// Whether an earlier binary has created the cluster.
+    pub(crate) is_upgraded: bool,
     pub(crate) dependencies: Dependencies,
     addresses: Vec<ServerAddresses>,
     topology: Topology,
@@ -341,6 +343,7 @@ impl LocalCluster {
             env,
             credentials,
             installed,
+            is_upgraded: config.earlier_binary.is_some(),
             dependencies,
             addresses,
             topology: plan.topology,
