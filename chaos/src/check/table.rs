@@ -192,7 +192,7 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "K17",
         predicate: "teardown: a pod's containers stop before its object is removed, unless its \
-                    node was down or the pod was force-deleted",
+                    node was down or deleted, or the pod was force-deleted",
         evaluator: Evaluator::History(kube::teardown::check),
     },
     Check {
@@ -256,7 +256,8 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "K27",
         predicate: "terminal phase: a deleted pod on a node reaches the phase Succeeded or \
-                    Failed, and no pod is in one of these phases while one of its containers runs",
+                    Failed, and no pod is in one of these phases while one of its containers runs, \
+                    unless its Node is deleted",
         evaluator: Evaluator::History(kube::pod_phase::check),
     },
     Check {
@@ -308,6 +309,13 @@ pub const CHECKS: &[Check] = &[
                     Ready, and Services keep their last endpoints; a pod is not deleted in favor \
                     of its spare",
         evaluator: Evaluator::History(kube::harmless::check),
+    },
+    Check {
+        name: "K36",
+        predicate: "one writer: a pod and its replacement on another node cannot both write to a \
+                    volume, unless Kubernetes would have replaced the pod too; deleting a Node \
+                    does not release a pod that has a failover lease",
+        evaluator: Evaluator::History(kube::one_writer::check),
     },
     Check {
         name: "autoscale",

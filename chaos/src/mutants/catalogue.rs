@@ -183,7 +183,10 @@ catalogue! {
     "M117" "store/src/snapshot/changes/clock.rs" "the seconds before a member has compared its clock cannot be restored", "a discarded sample" => "restore", Scenario "backups";
     "M118" "agents/src/informer/handlers.rs" "changes do not queue the keys of the Deployment controller", "a missing event handler" => "resync";
     "M119" "agents/control/src/controllers/node/lifecycle.rs" "a node is marked unreachable as soon as it is suspected", "acting on a wrong signal" => "K35";
-    "M120" "agents/control/src/controllers/network/backends.rs" "a Service loses its last endpoints on suspicion", "acting on a wrong signal" => "K35" | "K21";
+    "M120" "agents/control/src/controllers/network/backends.rs" "a Service loses its last endpoints on suspicion", "acting on a wrong signal" => "K35", Scenario "false-alarm";
+    "M121" "agents/control/src/controllers/pod_replacement.rs" "a pod that writes to a shared volume gets a spare", "acting on a wrong signal" => "K36", Scenario "false-alarm";
+    "M122" "agents/control/src/controllers/storage/fencing.rs" "a pod fails over although its CSI driver does not fence the old node", "failover without fencing" => "K36", Scenario "false-alarm";
+    "M123" "agents/control/src/controllers/node/pod_gc.rs" "the pods of a deleted Node are removed before their failover leases have expired", "failover without fencing" => "K36", Scenario "node-deleted";
 }
 
 #[cfg(test)]

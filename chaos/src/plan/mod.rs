@@ -171,6 +171,9 @@ pub struct Workload {
     /// Neither is modified during the run.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub failover: bool,
+    /// Runs the simulator's workload `writers`. Requires `failover` and simulated pods.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub writers: bool,
     /// Runs a pod that mounts ConfigMaps, a Secret and a token in an otherwise idle cluster.
     /// Cannot be combined with `deployment`. With real processes, it requires real containers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -467,13 +470,13 @@ impl Topology {
 impl Workload {
     /// Returns whether any of the simulator's workloads runs.
     pub const fn has_tenants(&self) -> bool {
-        self.tenants || self.devices || self.services || self.mounts
+        self.tenants || self.devices || self.services || self.mounts || self.writers
     }
 
     /// Returns the checks that these workloads exist for. A run that does not exercise one of them
     /// is vacuous.
     pub fn required_checks(&self) -> impl Iterator<Item = &'static str> {
-        let by_workload: [(bool, &[&str]); 10] = [
+        let by_workload: [(bool, &[&str]); 11] = [
             (self.kv.clients > 0, &["linearizable"]),
             (self.watches > 0, &["watch"]),
             (self.leases > 0, &["lease"]),
@@ -484,6 +487,7 @@ impl Workload {
             (self.devices, &["K32"]),
             (self.services, &["K20", "K21", "K22"]),
             (self.mounts, &["K26"]),
+            (self.writers, &["K35", "K36"]),
         ];
         let running = by_workload.into_iter().filter(|(runs, _)| *runs);
         running.flat_map(|(_, checks)| checks).copied()

@@ -167,6 +167,11 @@ impl Plan {
             || "workload.devices".into(),
             || "requires simulated pods, because its devices have no driver".into(),
         )?;
+        require(
+            !self.workload.writers || (self.workload.failover && !self.has_real_containers()),
+            || "workload.writers".into(),
+            || "requires workload.failover, and simulated pods: its volumes have no driver".into(),
+        )?;
         let has_nodes_without_deployment =
             self.topology.nodes > 0 && self.workload.deployment.is_none();
         require(

@@ -35,6 +35,7 @@ fn workloads(selected: &plan::Workload) -> impl Iterator<Item = Workload> {
         selected.devices.then_some(Workload::Devices),
         selected.services.then_some(Workload::Front),
         selected.mounts.then_some(Workload::Mounts),
+        selected.writers.then_some(Workload::Writers),
     ];
     let tenants = WORKLOADS.into_iter().filter(|_| selected.tenants);
     tenants.chain(others.into_iter().flatten())

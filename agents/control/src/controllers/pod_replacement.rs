@@ -111,7 +111,9 @@ fn is_stateless(volume: &Volume, pod: &Pod, state: &ClusterState) -> bool {
     let pvc = state.pvcs.get(&key);
     let modes = pvc.and_then(|pvc| pvc.spec.as_ref()?.access_modes.as_deref());
     let mut modes = modes.unwrap_or_default().iter();
-    source.read_only == Some(true) && modes.any(|mode| mode.ends_with("Many"))
+    // Mutant M121: a pod that writes to a shared volume gets a spare.
+    kontiki_base::mutant!("M121", source.read_only == Some(true), true)
+        && modes.any(|mode| mode.ends_with("Many"))
 }
 
 /// Checks that the pod is a replica of a Deployment that may run more pods than it has replicas.

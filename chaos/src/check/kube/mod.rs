@@ -1,4 +1,4 @@
-//! Checks of Kubernetes control plane invariants (K1 to K35 and `autoscale`).
+//! Checks of Kubernetes control plane invariants (K1 to K36 and `autoscale`).
 //!
 //! Each check walks the store's changes in revision order and compares them with what the nodes
 //! actually ran. Objects are read from the `/registry/` keys as plain JSON, so the checks use none
@@ -25,6 +25,7 @@ pub mod mounts;
 pub mod node_lifecycle;
 pub mod node_restriction;
 pub mod object_history;
+pub mod one_writer;
 pub mod orphan;
 pub mod pdb;
 pub mod pod_phase;

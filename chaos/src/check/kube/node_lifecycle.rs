@@ -87,6 +87,19 @@ pub fn is_silent(node: &Value) -> bool {
     is_unreachable(node) || find_condition(node, SUSPECTED).is_some_and(|c| c["status"] != "False")
 }
 
+pub fn has_failover_lease(pod: &Value) -> bool {
+    find_condition(pod, "kontiki.dev/FailoverLease").is_some()
+}
+
+/// Returns whether the pod was given up because its Node is deleted. As in Kubernetes, its containers
+/// may still run then, unless it has a failover lease.
+pub fn is_abandoned(nodes: &ObjectHistory<'_>, pod: &Value, revision: i64) -> bool {
+    let is_own = |node: &Value| node["metadata"]["name"] == pod["spec"]["nodeName"];
+    disruption_reason(pod) == "DeletionByPodGC"
+        && !has_failover_lease(pod)
+        && !nodes.at(revision).any(is_own)
+}
+
 fn may_miss_heartbeats(history: &History, node: &str, at: Nanos) -> bool {
     let is_of_node = |fault: &&FaultRecord| fault.nodes.iter().any(|affected| affected == node);
     let of_node: Vec<_> = recent_faults(history, at).filter(is_of_node).collect();

@@ -2,7 +2,7 @@
 //! Failed before its object is removed, and by the end of a settled run.
 //!
 //! No pod is in a terminal phase while one of its containers runs, because controllers take that
-//! phase as proof that the pod's volumes and identity are free.
+//! phase as proof that the pod's volumes and identity are free. The pods of a deleted Node are exempt.
 //!
 //! A run with real processes is not checked if a client may have force-deleted pods, or if agents
 //! ran an earlier version.
@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::super::{Outcome, Tally, Violation, format_time};
+use super::node_lifecycle::{NODES_PREFIX, is_abandoned};
+use super::object_history::ObjectHistory;
 use super::{
     ObjectChange, PODS_PREFIX, SECOND, container_runs, final_objects, has_settled, int_at,
     is_terminal, namespaced_name, object_changes, str_at, uid,
@@ -96,12 +98,14 @@ fn check_terminal_pods(
     tally: &mut Tally,
 ) {
     let runs = container_runs(history);
+    let nodes = ObjectHistory::new(history, NODES_PREFIX);
     let mut checked = BTreeSet::new();
     for change in changes {
         let Some(pod) = change
             .after
             .as_deref()
             .filter(|pod| is_terminal(pod) && checked.insert(uid(pod)))
+            .filter(|pod| !is_abandoned(&nodes, pod, change.revision))
         else {
             continue;
         };

@@ -1,6 +1,6 @@
 //! K17, pod teardown: a pod's containers have stopped when its object is removed, unless its node
-//! was down or the pod was force-deleted (with a grace period of 0, or without a graceful deletion
-//! first).
+//! was down or deleted, or the pod was force-deleted (with a grace period of 0, or without a graceful
+//! deletion first).
 //!
 //! Only an upper bound on the time of the removal is known. A violation is a container that was
 //! still running after the removal had been observed.
@@ -8,6 +8,8 @@
 use std::collections::BTreeMap;
 
 use super::super::{Outcome, Tally, Violation, format_time};
+use super::node_lifecycle::{NODES_PREFIX, is_abandoned};
+use super::object_history::ObjectHistory;
 use super::{container_runs, int_at, is_deleting, namespaced_name, object_changes, uid};
 use crate::check::store::revision_times::RevisionTimes;
 use crate::history::History;
@@ -16,11 +18,15 @@ use crate::history::History;
 pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
     let times = RevisionTimes::new(history);
+    let nodes = ObjectHistory::new(history, NODES_PREFIX);
     let mut removed: BTreeMap<String, (i64, String)> = BTreeMap::new();
     for change in object_changes(history, "/registry/pods/") {
         let (Some(pod), None) = (change.before.as_deref(), change.after.as_deref()) else {
             continue;
         };
+        if is_abandoned(&nodes, pod, change.revision) {
+            continue;
+        }
         let is_forced =
             !is_deleting(pod) || int_at(pod, "/metadata/deletionGracePeriodSeconds") == Some(0);
         // The agent itself finishes a graceful deletion with a grace period of 0. In that case the

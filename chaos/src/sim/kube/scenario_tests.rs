@@ -241,6 +241,17 @@ fn node_that_is_only_cut_off_keeps_its_pods_and_the_last_endpoints() {
     assert_exercised(&kube::harmless::check(&history), "suspicions", 2);
 }
 
+/// Without a writer of each kind on the silent node, no check could detect the mutants M120 to M123.
+#[test]
+#[ignore = "release check: simulates a cluster for about two minutes"]
+fn false_alarms_hit_each_kind_of_writer_and_only_a_fenced_volume_moves() {
+    let run_seed = |seed| run_passing(&Schedule::with_nodes(seed, Duration::from_secs(20), 3));
+    let false_alarm = kube::one_writer::check(&run_seed(45));
+    assert_exercised(&false_alarm, "writers on faulty nodes", 3);
+    let node_deleted = kube::one_writer::check(&run_seed(53));
+    assert_exercised(&node_deleted, "volumes that moved", 1);
+}
+
 #[test]
 fn addresses_leave_frozen_servers_and_nodes_and_never_have_two_owners() {
     let pause = |member| Fault::Pause(MemberSelector::Member(member));

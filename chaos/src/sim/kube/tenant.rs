@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use super::signer;
 use super::workloads::{FLAKY_CONFIG_MAP, LOAD_BALANCERS, TOLERATED_TAINT, TRANSACTION_SIZE};
 use crate::check::kube::idempotency::KEY_LABEL;
+use crate::check::kube::node_lifecycle::is_suspected;
 use crate::sim::runtime::rng::RngStream;
 use crate::sim::schedule::workload::Workload;
 
@@ -58,6 +59,12 @@ impl Tenant {
             && self.publish_subnets().await.is_err()
         {
             tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        while self.workload == Workload::Reaper
+            && !stop.load(Ordering::Relaxed)
+            && !matches!(self.delete_suspected_node().await, Ok(true))
+        {
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
         if self.workload == Workload::Backlog {
             // Wait for the nodes to become ready and for the namespace to get its ServiceAccount.
@@ -106,7 +113,7 @@ impl Tenant {
                 self.recreate(&self.workload.load_balancer(turn % LOAD_BALANCERS)).await
             }
             (Workload::Batch, 0) => self.recreate(primary).await,
-            (Workload::Batch, _) => Ok(()),
+            (Workload::Batch | Workload::Writers | Workload::Reaper, _) => Ok(()),
             (Workload::Transactions, _) => {
                 self.create_once_everywhere(turn).await;
                 if turn.is_multiple_of(4) {
@@ -165,6 +172,20 @@ impl Tenant {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Returns whether a node was suspected.
+    async fn delete_suspected_node(&self) -> Result<bool, ApiError> {
+        let client = &self.clients[0];
+        for node in client.list(Kind::Node, &Scope::default()).await?.1 {
+            let node = node.parse()?;
+            if is_suspected(&node) {
+                let options = DeleteOptions::default();
+                client.delete(Kind::Node, &key_of(&node), &options).await?;
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn create(&self, object: &Value) -> Result<(), ApiError> {

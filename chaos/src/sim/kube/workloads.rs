@@ -1,5 +1,6 @@
 //! The Kubernetes objects of each [`Workload`].
 
+use kontiki_control::controllers::storage::fencing::DETACH_FENCES_ANNOTATION;
 use kontiki_control::failover::ANNOTATION;
 use kontiki_experiment::crd;
 use kontiki_node::runtime::hollow::behaviour;
@@ -25,6 +26,14 @@ pub const FLAKY_CONFIG_MAP: &str = "flaky";
 
 /// The key of the `NoExecute` device taint that the claims of [`Workload::Devices`] tolerate.
 pub const TOLERATED_TAINT: &str = "tolerated";
+
+/// The CSI drivers of [`Workload::Writers`], each with the failover lease of its pods. The lease of
+/// 60 s outlasts the 40 s after which the pods of a deleted Node are garbage-collected.
+const WRITER_DRIVERS: [(&str, Option<&str>); 3] = [
+    ("shared", None),
+    ("fencing", Some("60")),
+    ("not-fencing", Some("10")),
+];
 
 impl Workload {
     /// Returns the initial objects in creation order. The tenant changes the last one.
@@ -95,7 +104,8 @@ impl Workload {
             Self::Quota => {
                 initial.push(self.object("v1", "ResourceQuota", json!({ "hard": { "pods": "2" } })))
             }
-            Self::Guard | Self::Deadlines | Self::Backlog => {}
+            Self::Guard | Self::Deadlines | Self::Backlog | Self::Reaper => {}
+            Self::Writers => initial.extend(self.writer_objects()),
             Self::Transactions => initial.extend(
                 (0..TRANSACTION_SIZE).map(|index| self.config_map(&format!("part-{index}"))),
             ),
@@ -114,6 +124,65 @@ impl Workload {
             }
         }
         initial
+    }
+
+    /// Returns three writers for each driver, which are spread over the nodes.
+    fn writer_objects(self) -> Vec<Value> {
+        let mut objects = Vec::new();
+        for (driver, lease) in WRITER_DRIVERS {
+            let mut object = self.object("storage.k8s.io/v1", "CSIDriver", json!({}));
+            let fences = (driver == "fencing").to_string();
+            object["metadata"] =
+                json!({ "name": driver, "annotations": { DETACH_FENCES_ANNOTATION: fences } });
+            objects.push(object);
+            objects.extend((0..3).flat_map(|index| self.writer(driver, lease, index)));
+        }
+        objects
+    }
+
+    /// Returns a PV, its PVC, and the owner of its one pod: a StatefulSet if the pod has a `lease`,
+    /// and otherwise a Deployment with a Service.
+    fn writer(self, driver: &str, lease: Option<&str>, index: u8) -> Vec<Value> {
+        let name = format!("{driver}-{index}");
+        let named = |api_version, kind, spec| {
+            let mut object = self.object(api_version, kind, spec);
+            object["metadata"]["name"] = json!(name);
+            object
+        };
+        let modes = [lease.map_or("ReadWriteMany", |_| "ReadWriteOnce")];
+        let size = json!({ "storage": "1Gi" });
+        let csi = json!({ "driver": driver, "volumeHandle": name });
+        let pv = json!({ "accessModes": modes, "capacity": size, "csi": csi });
+        let mut pv = named("v1", "PersistentVolume", pv);
+        pv["metadata"] = json!({ "name": name });
+        let pvc = json!({
+            "accessModes": modes,
+            "resources": { "requests": size },
+            "storageClassName": "",
+            "volumeName": name,
+        });
+        let labels = json!({ "app": name, "driver": driver });
+        let mut template = self.template();
+        template["metadata"]["labels"] = labels.clone();
+        template["spec"]["volumes"] =
+            json!([{ "name": "data", "persistentVolumeClaim": { "claimName": name } }]);
+        template["spec"]["topologySpreadConstraints"] = json!([{
+            "labelSelector": { "matchLabels": { "driver": driver } },
+            "maxSkew": 1,
+            "topologyKey": "kubernetes.io/hostname",
+            "whenUnsatisfiable": "ScheduleAnyway",
+        }]);
+        let mut spec = json!({ "selector": { "matchLabels": labels }, "template": template });
+        let mut objects = vec![pv, named("v1", "PersistentVolumeClaim", pvc)];
+        if let Some(lease) = lease {
+            spec["template"]["metadata"]["annotations"][ANNOTATION] = json!(lease);
+            objects.push(named("apps/v1", "StatefulSet", spec));
+        } else {
+            let service = json!({ "selector": labels, "ports": [{ "port": 80 }] });
+            objects.push(named("v1", "Service", service));
+            objects.push(named("apps/v1", "Deployment", spec));
+        }
+        objects
     }
 
     /// Returns the DeviceTaintRule of [`Self::Devices`] in its initial state, a dry run.

@@ -21,18 +21,22 @@ pub enum Scenario {
     PeerPort,
     NodeCopy,
     FullDisruption,
+    FalseAlarm,
+    NodeDeleted,
     Backups,
 }
 
 /// Each scenario with its name and description.
 #[rustfmt::skip]
-pub const SCENARIOS: [(Scenario, &str, &str); 7] = [
+pub const SCENARIOS: [(Scenario, &str, &str); 9] = [
     (Scenario::Failover, "failover", "a node with a fenced pod is partitioned until the pod has failed over"),
     (Scenario::Hang, "hang", "everything but the leader's store hangs"),
     (Scenario::ApiPort, "api-port", "the leader's API port is blocked"),
     (Scenario::PeerPort, "peer-port", "the leader's peer port is blocked"),
     (Scenario::NodeCopy, "node-copy", "a copy of a node starts beside the original"),
     (Scenario::FullDisruption, "full-disruption", "all nodes are partitioned, and return one by one"),
+    (Scenario::FalseAlarm, "false-alarm", "a node is partitioned while it has the only pod of a Service, and pods that write to volumes"),
+    (Scenario::NodeDeleted, "node-deleted", "a node is partitioned for longer than the leases of its pods, and its Node is deleted"),
     (Scenario::Backups, "backups", "the store takes backups while leaders have wrong clocks and are partitioned"),
 ];
 
@@ -44,18 +48,20 @@ impl Scenario {
 
     /// Returns the scenario with which a seed begins.
     pub fn of_seed(seed: u64, time: Duration, nodes: u8) -> Option<Self> {
-        const IN_TURN: [Scenario; 5] = [
+        const IN_TURN: [Scenario; 7] = [
             Scenario::Hang,
             Scenario::ApiPort,
             Scenario::PeerPort,
             Scenario::NodeCopy,
             Scenario::FullDisruption,
+            Scenario::FalseAlarm,
+            Scenario::NodeDeleted,
         ];
         match (seed % 8, nodes) {
             _ if time < MIN_TIME => None,
             (5, 0) => Some(Self::Backups),
             (3, 2..) => Some(Self::Failover),
-            (5, 2..) => Some(IN_TURN[(seed / 8 % 5) as usize]),
+            (5, 2..) => Some(IN_TURN[(seed / 8 % 7) as usize]),
             _ => None,
         }
     }
@@ -70,6 +76,8 @@ impl Scenario {
         let faults = match self {
             Self::Backups => return add_wrong_clocks(schedule),
             Self::Failover => vec![fault_at(10_000, Fault::NodePartition(node), 24_000)],
+            Self::FalseAlarm => vec![fault_at(12_000, Fault::NodePartition(node), 24_000)],
+            Self::NodeDeleted => vec![fault_at(12_000, Fault::NodePartition(node), 78_000)],
             Self::Hang => vec![fault_at(8_000, Fault::Hang(MemberSelector::Leader), 12_000)],
             Self::ApiPort => vec![fault_at(8_000, block(Port::Api), 12_000)],
             Self::PeerPort => vec![fault_at(8_000, block(Port::Peer), 12_000)],
@@ -96,6 +104,8 @@ impl Scenario {
             // Check K29 applies only while the servers are healthy, which is the case in few other
             // seeds.
             Self::Failover => vec![Workload::Fenced, Workload::Backlog].into(),
+            Self::FalseAlarm => vec![Workload::Writers].into(),
+            Self::NodeDeleted => vec![Workload::Writers, Workload::Reaper].into(),
             _ => vec![Workload::Front].into(),
         };
     }

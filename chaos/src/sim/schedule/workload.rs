@@ -43,12 +43,17 @@ pub enum Workload {
     Experiments,
     /// LoadBalancer Services that get addresses from a range, and a floating address for the API.
     Addresses,
+    /// Pods that are each the only writer of a CSI volume: Deployments with a shared volume and a
+    /// Service, and StatefulSets with fenced failover whose driver does or does not fence.
+    Writers,
+    /// The first Node that is suspected is deleted, as by a cloud controller that believes it gone.
+    Reaper,
 }
 
 /// A set of workloads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<Workload>", into = "Vec<Workload>")]
-pub struct Workloads(u16);
+pub struct Workloads(u32);
 
 impl Workloads {
     pub const fn contains(self, workload: Workload) -> bool {
@@ -75,7 +80,7 @@ impl From<Workloads> for Vec<Workload> {
 }
 
 impl Workload {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 17] = [
         Self::Front,
         Self::Fenced,
         Self::Disks,
@@ -91,12 +96,17 @@ impl Workload {
         Self::Mounts,
         Self::Experiments,
         Self::Addresses,
+        Self::Writers,
+        Self::Reaper,
     ];
 
     /// Returns the workloads among which a seed selects with equal chances.
     pub fn seed_selectable() -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(|workload| {
-            !matches!(workload, Self::Mounts | Self::Experiments | Self::Addresses)
+            !matches!(
+                workload,
+                Self::Mounts | Self::Experiments | Self::Addresses | Self::Writers | Self::Reaper
+            )
         })
     }
 

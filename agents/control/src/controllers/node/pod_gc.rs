@@ -169,8 +169,10 @@ fn gc_orphaned(pod: &Pod, node_name: &str, input: &Input<'_>, plan: &mut Plan) {
         key: ObjectKey::new("", node_name),
         uid: Uid::default(),
     };
+    // Mutant M123: deleting a Node cuts the leases of its pods short.
+    let has_lease = kontiki_base::mutant!("M123", FailoverLease::from_pod(pod).is_some(), false);
     // The machine may still run the pod. Either its agent or the end of the lease terminates it.
-    if FailoverLease::from_pod(pod).is_some() && !meta::is_terminal(pod) {
+    if has_lease && !meta::is_terminal(pod) {
         if !meta::is_deleting(&pod.metadata) {
             plan.push(delete(pod, None, vec![node_absent]));
         }

@@ -103,7 +103,8 @@ pub fn check_pv(pv: &PersistentVolume, state: &ClusterState) -> Result<(), Unfen
         Err(Unfenced::NotAttached(name()))
     } else if modes.any(|mode| mode.ends_with("Many")) {
         Err(Unfenced::Shared(name()))
-    } else if fences == Some("true") {
+    // Mutant M122: every driver is assumed to fence.
+    } else if kontiki_base::mutant!("M122", fences == Some("true"), true) {
         Ok(())
     } else {
         Err(Unfenced::Driver(source.driver.clone()))
