@@ -44,7 +44,7 @@ spec:
         env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
         volumeMounts:
         - {name: data, mountPath: /data}
-        - {name: log, mountPath: /log}
+        - {name: log, mountPath: /log, readOnly: true}
         - {name: usr, mountPath: /usr, readOnly: true}
         - {name: lib, mountPath: /lib, readOnly: true}
         - {name: lib64, mountPath: /lib64, readOnly: true}
@@ -71,6 +71,21 @@ const FAULTS: [Fault; 3] = [Fault::Freeze, Fault::Partition, Fault::PowerCut];
 
 fn output_of(program: &str, args: &[&str]) -> String {
     run(Command::new(program).args(args), TIMEOUT).expect_ok()
+}
+
+/// Copies the pods' acknowledgments from a FIFO to the file `acks`. A pod that could write to a file
+/// of the host would not fail over.
+fn collect_acks(dir: &Path) {
+    let path = dir.join("acks.fifo");
+    nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    // As a writer itself, this reader never sees the end of the file.
+    let mut fifo = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .unwrap();
+    let mut acks = fs::File::create(dir.join("acks")).unwrap();
+    std::thread::spawn(move || std::io::copy(&mut fifo, &mut acks).unwrap());
 }
 
 struct Fixture {
@@ -103,6 +118,7 @@ impl Fixture {
                 .replace("STORE", &store.path().to_string_lossy()),
         ];
         fs::write(store.path().join("writer.py"), WRITER_SCRIPT).unwrap();
+        collect_acks(store.path());
         cluster.apply(&manifests.join("\n---\n"));
         cluster.kubectl("annotate csidriver disks.example.com csi.kontiki.dev/detach-fences=true");
         cluster.wait_for_output("get csinodes -o jsonpath={..nodeID}", "node-1 id-of-node-2");

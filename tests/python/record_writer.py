@@ -1,4 +1,4 @@
-"""Appends records `NODE/WRITER NUMBER` to /data/records, and logs each in /log/acks after its fsync.
+"""Appends records `NODE/WRITER NUMBER` to /data/records, and logs each to a FIFO after its fsync.
 
 It survives I/O errors and logs them too, so that a writer that outlives its access is noticed.
 """
@@ -10,8 +10,7 @@ import time
 
 signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
 writer = f"{os.environ['NODE']}/{os.urandom(4).hex()}"
-append = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-acks = os.open("/log/acks", append)
+acks = os.open("/log/acks.fifo", os.O_WRONLY)
 for number in itertools.count():
     line = f"{writer} {number}\n"
     try:
