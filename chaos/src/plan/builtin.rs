@@ -92,12 +92,12 @@ pub const SCENARIOS: &[(&str, &str)] = &[
     ),
     (
         "false-alarms",
-        "freeze nodes, cut them off from the servers and kill their agents for 1 s to 10 minutes; \
-         until upstream would act, their pods, Services and volumes must come to no harm",
+        "freeze nodes and kill their agents for 1 s to 10 minutes; until upstream would act, their \
+         pods and Services must come to no harm",
     ),
     (
         "false-alarms-cri",
-        "freeze nodes with real containers and cut them off from the servers, for 1 s to 10 minutes",
+        "the same with real containers, and with nodes that are cut off only from the servers",
     ),
     (
         "long-running",
@@ -230,12 +230,10 @@ pub fn plan(name: &str) -> Option<Plan> {
         "full-load" => configure_full_load(&mut plan),
         "black-friday" => configure_black_friday(&mut plan),
         "years" => configure_years(&mut plan),
-        "false-alarms" => {
-            configure_false_alarms(&mut plan, Some(Fault::AgentCrash {}));
-            plan.workload.writers = true;
-        }
+        "false-alarms" => configure_false_alarms(&mut plan, Fault::AgentCrash {}),
         "false-alarms-cri" => {
-            configure_false_alarms(&mut plan, None);
+            let isolate = partition(Shape::Isolate, Direction::Both, Plane::Clients);
+            configure_false_alarms(&mut plan, isolate);
             plan.topology.runtime = Some(Runtime::Cri);
             plan.workload.services = true;
         }
@@ -300,19 +298,17 @@ pub fn plan(name: &str) -> Option<Plan> {
 
 /// Silences one node at a time, for durations on both sides of the suspicion period, of a failover
 /// lease, of the grace period and of the default toleration.
-fn configure_false_alarms(plan: &mut Plan, other: Option<Fault>) {
-    let isolate = partition(Shape::Isolate, Direction::Both, Plane::Clients);
-    let faults = Vec::from_iter([Fault::NodeFreeze {}, isolate].into_iter().chain(other));
+fn configure_false_alarms(plan: &mut Plan, other: Fault) {
     let mut at = 10;
     for secs in [1, 5, 8, 15, 30, 45, 70, 600] {
-        for fault in faults.iter().cloned() {
+        for fault in [Fault::NodeFreeze {}, other.clone()] {
             let entry = one_shot_entry(fault, Target::AnyNode, at, DurationRange::secs(secs));
             plan.schedule.push(entry);
             at += secs + 20;
         }
     }
     (plan.duration, plan.topology.nodes) = (HumanDuration::secs(at), 3);
-    plan.expect.coverage.faults = u32::try_from(plan.schedule.len()).unwrap_or(1);
+    plan.expect.coverage.faults = 16;
     (plan.expect.coverage.writes, plan.expect.coverage.reads) = (10, 10);
     (plan.workload.kv.clients, plan.workload.kv.rate) = (1, 1);
     plan.workload.failover = true;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -11,6 +12,9 @@ use super::csi;
 use super::paths::{DEVICES_DIR, links_dir};
 use crate::host::paths::{RootDir, pod_dir};
 use crate::host::{blocking, mountinfo};
+
+/// One volume whose storage hangs must not keep later mounts from being noticed.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Removes a pod's directory with all its volumes. Succeeds if it does not exist.
 ///
@@ -40,12 +44,21 @@ pub async fn release(root_dir: &RootDir, uid: &str) -> io::Result<()> {
 /// # Errors
 /// Returns the first failure. All other volumes have still been unmounted.
 pub(crate) async fn unmount_csi_volumes(root_dir: &RootDir) -> io::Result<()> {
-    let dirs = csi::mount_dirs(root_dir).await?;
+    let mut dirs = csi::mount_dirs(root_dir).await?;
+    let mounted = blocking::run(move || {
+        let mounts = mountinfo::read()?;
+        let parents = BTreeSet::from_iter(mounts.iter().flat_map(|m| m.mount_point.ancestors()));
+        // The mount table contains only canonical paths.
+        dirs.retain(|dir| dir.canonicalize().is_ok_and(|dir| parents.contains(&*dir)));
+        io::Result::Ok(dirs)
+    });
+    let dirs = mounted.await?;
     let tasks = Vec::from_iter(
         dirs.iter()
             .map(|dir| blocking::change_volume(dir, unmount_below)),
     );
-    futures::future::join_all(tasks).await.into_iter().collect()
+    let all = tokio::time::timeout(UNMOUNT_TIMEOUT, futures::future::join_all(tasks));
+    all.await?.into_iter().collect()
 }
 
 async fn tear_down(root_dir: &RootDir, uid: &str, subdirs: Vec<PathBuf>) -> io::Result<()> {

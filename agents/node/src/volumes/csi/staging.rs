@@ -180,16 +180,12 @@ pub(super) async fn unstage_if_stale(
     let file = in_use::staged_record_file(root_dir, &wanted.path);
     // `record` replaces an unreadable file.
     let existing = checkpoint::load::<StagedVolume>(&file).await.ok().flatten();
-    let staged_under = existing.and_then(|existing| existing.attachment_uid);
-    if staged_under.is_none() || staged_under == wanted.attachment_uid {
+    if existing.is_none_or(|existing| existing.attachment_uid == wanted.attachment_uid) {
         return Ok(());
     }
-    let mut users = in_use::all_records(root_dir).await?;
-    users.retain(|entry| {
-        entry.as_ref().is_ok_and(|(_, record)| {
-            !record.waiting && record.staging.as_ref() == Some(&wanted.path)
-        })
-    });
+    // An unreadable record may be that of a pod that uses the volume.
+    let mut users: Vec<_> = io::Result::from_iter(in_use::all_records(root_dir).await?)?;
+    users.retain(|(_, record)| !record.waiting && record.staging.as_ref() == Some(&wanted.path));
     if users.is_empty() {
         return unstage(wanted, root_dir).await;
     }
@@ -202,7 +198,7 @@ pub(super) async fn unstage_if_stale(
     for pod in client.list(Kind::Pod, &scope).await?.1 {
         let pod: Pod = pod.parse()?;
         let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
-        let is_user = users.iter().flatten().any(|(d, _)| d.starts_with(&dir));
+        let is_user = users.iter().any(|(d, _)| d.starts_with(&dir));
         if is_user && !meta::is_deleting(&pod.metadata) && !meta::is_terminal(&pod) {
             return Ok(());
         }

@@ -80,3 +80,21 @@ async fn removed_agent_unmounts_its_volumes() {
     f.prepare(&pod("p")).await.unwrap();
     assert_eq!([f.calls("stage"), f.calls("publish")], [2, 2]);
 }
+
+#[tokio::test]
+async fn volume_without_a_recorded_attachment_is_unstaged_only_if_it_surely_has_no_user() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("old")).await.unwrap();
+    let target = PathBuf::from(f.driver.1.lock().take().unwrap().target_path);
+    let record = target.with_file_name(crate::volumes::csi::paths::RECORD_FILE);
+    let contents = std::fs::read(&record).unwrap();
+    std::fs::write(&record, "damaged").unwrap();
+    f.set_attachment_uid("first");
+    f.prepare(&pod("new")).await.unwrap_err();
+    assert_eq!(f.calls("unstage"), 0);
+
+    std::fs::write(&record, contents).unwrap();
+    remove(&f.root_dir, "old").await.unwrap();
+    f.prepare(&pod("new")).await.unwrap();
+    assert_eq!(f.calls("unstage"), 1);
+}
