@@ -556,6 +556,18 @@ mod tests {
     }
 
     #[test]
+    fn peer_addresses_are_checked_unless_skipped() {
+        let tls = "listen-peer-urls=https://127.0.0.1:2380 \
+            initial-advertise-peer-urls=https://127.0.0.1:2380 \
+            peer-cert-file=/c peer-key-file=/k peer-trusted-ca-file=/ca";
+        let checks = |line: &str| config_for(line).peer_tls.unwrap().checks_address;
+        assert!(checks(tls));
+        assert!(!checks(&format!(
+            "{tls} peer-skip-client-san-verification=true"
+        )));
+    }
+
+    #[test]
     fn kubeadm_flags_are_accepted() {
         let config = config_for(
             "name=m1 listen-client-urls=https://127.0.0.1:2379,https://10.0.0.1:2379 \
@@ -804,6 +816,7 @@ mod tests {
             "peer-cert-file",
             "peer-key-file",
             "peer-trusted-ca-file",
+            "peer-skip-client-san-verification",
             "tls-min-version",
             "tls-max-version",
             "cipher-suites",
