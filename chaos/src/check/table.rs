@@ -192,7 +192,8 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "K17",
         predicate: "teardown: a pod's containers stop before its object is removed, unless its \
-                    node was down or deleted, or the pod was force-deleted",
+                    node was down, it was force-deleted, or its Node is deleted and it has no \
+                    failover lease",
         evaluator: Evaluator::History(kube::teardown::check),
     },
     Check {
@@ -257,7 +258,7 @@ pub const CHECKS: &[Check] = &[
         name: "K27",
         predicate: "terminal phase: a deleted pod on a node reaches the phase Succeeded or \
                     Failed, and no pod is in one of these phases while one of its containers runs, \
-                    unless its Node is deleted",
+                    unless its Node is deleted and it has no failover lease",
         evaluator: Evaluator::History(kube::pod_phase::check),
     },
     Check {

@@ -93,7 +93,7 @@ pub const SCENARIOS: &[(&str, &str)] = &[
     (
         "false-alarms",
         "freeze nodes and kill their agents for 1 s to 10 minutes; until upstream would act, their \
-         pods and Services must come to no harm",
+         pods, Services and volumes must come to no harm",
     ),
     (
         "false-alarms-cri",
@@ -230,7 +230,10 @@ pub fn plan(name: &str) -> Option<Plan> {
         "full-load" => configure_full_load(&mut plan),
         "black-friday" => configure_black_friday(&mut plan),
         "years" => configure_years(&mut plan),
-        "false-alarms" => configure_false_alarms(&mut plan, Fault::AgentCrash {}),
+        "false-alarms" => {
+            configure_false_alarms(&mut plan, Fault::AgentCrash {});
+            plan.workload.writers = true;
+        }
         "false-alarms-cri" => {
             let isolate = partition(Shape::Isolate, Direction::Both, Plane::Clients);
             configure_false_alarms(&mut plan, isolate);

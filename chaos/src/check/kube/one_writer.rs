@@ -50,11 +50,11 @@ pub fn check(history: &History) -> Outcome {
         for (new, new_run) in replacements {
             let is_common = |pvc: &&str| writable_pvcs(&new.pod).any(|other| other == *pvc);
             for pvc in writable_pvcs(&old.pod).filter(is_common) {
-                tally.count("volumes that moved");
                 let key = format!("{}/{pvc}", str_at(&old.pod, "/metadata/namespace"));
                 let Some(may_flush) = may_flush(&objects, &key, new.created) else {
                     continue;
                 };
+                tally.count("volumes that moved");
                 let until = last_write(history, old_run, may_flush);
                 if overlaps(new_run, (old_run.from, until)) {
                     let detail = format!(

@@ -60,7 +60,7 @@ impl RealNode {
             std::fs::remove_file(&copy)?;
             imported.with_context(|| {
                 format!(
-                    "cannot load {}: expected an archive as written by `docker save`",
+                    "cannot load {} as an archive of `docker save`",
                     archive.display()
                 )
             })?;

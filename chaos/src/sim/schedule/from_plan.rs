@@ -158,13 +158,6 @@ impl EntryConverter<'_> {
             Planned::NodeFreeze {} => return on_node(Fault::NodeFreeze),
             Planned::AgentCrash {} => return on_node(Fault::AgentCrash),
             Planned::RuntimeCrash {} => return on_node(Fault::RuntimeCrash),
-            Planned::Partition {
-                shape: PlannedShape::Isolate,
-                direction: Direction::Both,
-                plane: Plane::Clients,
-            } if matches!(target, Target::AnyNode | Target::Node(_)) => {
-                return on_node(Fault::NodePartition);
-            }
             Planned::NodeCopy {} | Planned::NatReset {} => return Err(self.unsupported(fault)),
             Planned::PowerLoss { unsynced } if target == Target::AllServers => {
                 let torn = torn_writes(unsynced);
