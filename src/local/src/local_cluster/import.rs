@@ -69,7 +69,7 @@ pub(super) fn import_archives(
         };
         nodes.import(copy).with_context(|| {
             format!(
-                "cannot import {}: expected an archive as written by `docker save`",
+                "cannot import {} as an archive of `docker save`",
                 path.display()
             )
         })?;
