@@ -626,3 +626,24 @@ fn snapshot_of_a_member_without_a_quorum_is_saved_only_on_request() {
     assert!(!refused.success && !file.exists());
     kontiki(&[&save[..], &["--allow-stale"]].concat()).expect_ok();
 }
+
+#[test]
+fn snapshot_save_gives_up_on_a_member_that_hangs() {
+    if !kontiki_tests::run::have("openssl") {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let [ca, file] = ["ca.crt", "backup.db"].map(|name| dir.path().join(name));
+    let request = "req -x509 -newkey ed25519 -nodes -subj /CN=ca -keyout key -out ca.crt";
+    let mut openssl = Command::new("openssl");
+    run(
+        openssl.args(request.split(' ')).current_dir(&dir),
+        COMMAND_TIMEOUT,
+    )
+    .expect_ok();
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("--endpoints=https://{}", silent.local_addr().unwrap());
+    let ca = format!("--cacert={}", ca.display());
+    let output = kontiki(&["snapshot", "save", file.to_str().unwrap(), &endpoint, &ca]);
+    assert!(output.stderr.contains("handshake timed out"), "{output:?}");
+}

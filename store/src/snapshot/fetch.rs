@@ -25,6 +25,9 @@ use super::{OnProgress, Progress, SnapshotError};
 /// it sends the first.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The kernel accepts connections for a member that hangs.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The endpoints and credentials for connecting to a store.
 #[derive(Clone, Debug, Default)]
 pub struct RemoteStore {
@@ -189,10 +192,12 @@ impl Download {
     ) -> Result<Self, FetchError> {
         let endpoint =
             endpoint(url, remote.tls.as_ref()).map_err(|e| FetchError::Remote(e.to_string()))?;
-        let channel = endpoint
-            .connect()
-            .await
-            .map_err(|e| FetchError::Remote(kontiki_base::format_error_chain(&e)))?;
+        let connected = tokio::select! {
+            biased;
+            channel = endpoint.connect() => channel.map_err(|e| kontiki_base::format_error_chain(&e)),
+            () = env.sleep(HANDSHAKE_TIMEOUT) => Err("the TLS handshake timed out".into()),
+        };
+        let channel = connected.map_err(FetchError::Remote)?;
         let mut request = Request::new(pb::SnapshotRequest {});
         if quorum == Quorum::Required {
             let required = AsciiMetadataValue::from_static("true");
