@@ -244,6 +244,7 @@ fn undo_deletes_no_volume_snapshot_or_key() {
         "AAAA old"
     );
 
+    assert!(!kontiki(cluster, "history -n shop secret/pasword --forget").success);
     let forgotten = kontiki(cluster, "history -n shop secret/password --forget").expect_ok();
     assert_contains(&forgotten, &["deleted from the history: 2"]);
     assert_eq!(

@@ -106,6 +106,10 @@ async fn forget(client: &HistoryClient, id: &ObjectId, args: &HistoryArgs) -> Re
         "--forget needs one object, as in secret/password"
     );
     let changes = client.forget(id).await?;
+    ensure!(
+        changes > 0,
+        "the history has no changes of {id}: check the name and the namespace"
+    );
     if !args.output.is_json() {
         println!("changes of {id} deleted from the history: {changes}");
     }
