@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use kontiki_base::Revision;
 use kontiki_store::snapshot::SnapshotError;
 use kontiki_store::snapshot::catalog::Catalog;
@@ -89,7 +89,13 @@ async fn read_latest(
     };
     match RestoreSource::latest(location, download.into()).await {
         Ok(latest) => Ok(Some(latest)),
-        Err(error) if !accepts_loss => Err(error),
+        Err(error) if !accepts_loss => match error.downcast_ref() {
+            // That message advises an earlier time, which does not help here.
+            Some(SnapshotError::Refused(_)) => {
+                bail!("a file is damaged, as `--at latest` explains")
+            }
+            _ => Err(error),
+        },
         Err(error) => {
             eprintln!(
                 "warning: machines and logins that were removed after {} regain their access, \
@@ -137,7 +143,7 @@ pub(super) async fn find(
             Err(error) => {
                 let error = error.context(format!(
                     "machines and logins that were removed after the backup would regain their \
-                     access, because the later backups in {location} cannot be read"
+                     access, because the later backups at {location} cannot be read"
                 ));
                 fail_unless(accepts_loss, error)?;
             }
