@@ -46,7 +46,7 @@ pub enum Workload {
     /// Pods that are each the only writer of a CSI volume: Deployments with a shared volume and a
     /// Service, and StatefulSets with fenced failover whose driver does or does not fence.
     Writers,
-    /// The first Node that is suspected is deleted, as by a cloud controller that believes it gone.
+    /// The first Node that is suspected is deleted, as by a mistaken cloud controller.
     Reaper,
 }
 
