@@ -396,29 +396,50 @@ async fn member_without_a_quorum_reports_that_it_cannot_ship() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_or_damaged_snapshot_is_reported_with_the_last_good_time() {
+async fn missing_or_damaged_snapshots_are_bridged_by_the_earlier_change_logs() {
     let dir = tempfile::tempdir().unwrap();
     let server = start_with_local_backups(dir.path()).await;
     let backups = server.backups.clone();
     let mut writes = Vec::new();
-    let first = server.save_snapshot(&mut writes).await;
-    server.write_until_shipped(&mut writes).await;
-    let newest = server.save_snapshot(&mut writes).await;
-    for _ in 0..4 {
+    let mut snapshots = Vec::new();
+    let mut last_second = 0;
+    for _ in 0..3 {
+        snapshots.push(server.save_snapshot(&mut writes).await);
         server.write_until_shipped(&mut writes).await;
+        last_second = server.write_until_shipped(&mut writes).await;
     }
     let store = server.stop_shipping().await;
-    let check = async || {
-        let outcome = replay_to(&backups, RestorePoint::Latest, dir.path()).await;
-        let error = outcome.unwrap_err().to_string();
-        assert!(error.contains(&newest), "{error}");
-        let replayed = replay_to(&backups, advised_point(&error), dir.path()).await;
-        assert_eq!(replayed.unwrap().base, first);
+    let latest = async || replay_to(&backups, RestorePoint::Latest, dir.path()).await;
+    let revision = latest().await.unwrap().revision;
+    let check = async |base: &str| {
+        let replayed = latest().await.unwrap();
+        assert_eq!(
+            (replayed.base.as_str(), replayed.revision),
+            (base, revision)
+        );
+        check_state(&replayed, &store, &writes).await;
+        drop(replayed);
+        let replayed = replay_to(&backups, RestorePoint::Second(last_second), dir.path()).await;
+        check_state(&replayed.unwrap(), &store, &writes).await;
     };
-    std::fs::write(backups.join(&newest).to_string(), "damaged").unwrap();
-    check().await;
-    backups.join(&newest).remove().await.unwrap();
-    check().await;
+    let newest = backups.join(&snapshots[2]).to_string();
+    let mut bytes = std::fs::read(&newest).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(&newest, bytes).unwrap();
+    check(&snapshots[1]).await;
+    std::fs::write(&newest, "damaged").unwrap();
+    check(&snapshots[1]).await;
+    backups.join(&snapshots[1]).remove().await.unwrap();
+    check(&snapshots[0]).await;
+
+    // Without the log in the middle, nothing leads to the latest state.
+    for file in segment_files(&backups, &snapshots[1]) {
+        std::fs::remove_file(file).unwrap();
+    }
+    let error = latest().await.unwrap_err().to_string();
+    assert!(error.contains(&snapshots[2]), "{error}");
+    let replayed = replay_to(&backups, advised_point(&error), dir.path()).await;
+    assert_eq!(replayed.unwrap().base, snapshots[0]);
     store.shutdown().await;
 }
 

@@ -92,6 +92,12 @@ pub async fn fetch_snapshot(
     );
     let now = SystemEnv::new().now_wall();
     let replayed = Box::pin(replay(location, point, download, now, &progress)).await?;
+    for (name, cause) in &replayed.bridged {
+        bar.println(&format!(
+            "warning: cannot use {name}: {cause}. The change logs have all keys, but etcd users \
+             and roles are those of an earlier snapshot"
+        ));
+    }
     bar.println(&describe(&replayed));
     Ok(FetchedSnapshot {
         file: replayed.file,
@@ -160,15 +166,21 @@ impl RestoreSource {
         })
     }
 
-    /// Builds the latest state of the backups at `location`, without a report.
-    pub(crate) async fn latest(location: &SnapshotLocation, download: PathBuf) -> Result<Self> {
+    /// Builds the latest state of the backups at `location`, without a report. Also returns the
+    /// unusable snapshots whose changes it includes.
+    pub(crate) async fn latest(
+        location: &SnapshotLocation,
+        download: PathBuf,
+    ) -> Result<(Self, Vec<String>)> {
         let now = SystemEnv::new().now_wall();
         let replayed = replay(location, RestorePoint::Latest, download, now, &|_| {});
         let replayed = Box::pin(replayed).await?;
-        Ok(Self {
+        let source = Self {
             local_file: replayed.file,
             highest_revision: replayed.highest_revision,
-        })
+        };
+        let bridged = replayed.bridged.into_iter().map(|(name, _)| name);
+        Ok((source, bridged.collect()))
     }
 
     pub(crate) fn value(&self, key: &str) -> Result<Option<bytes::Bytes>> {

@@ -78,17 +78,23 @@ async fn read_latest(
         listed => listed?,
     };
     let newest = listing.snapshots.last();
+    let latest = match newest {
+        Some(_) => Some(RestoreSource::latest(location, download.into()).await),
+        None => None,
+    };
+    let bridged = latest.iter().flatten().flat_map(|(_, names)| names);
     if let Some((name, cause)) = listing.unreadable.last_key_value()
         && newest.is_none_or(|newest| newest.name < *name)
+        && !bridged.collect::<Vec<_>>().contains(&name)
     {
         anyhow::ensure!(accepts_loss, "{name}: {cause}");
         eprintln!("warning: what {name} has revoked is valid again: {cause}");
     }
-    let Some(newest) = newest else {
+    let Some((newest, latest)) = newest.zip(latest) else {
         return Ok(None);
     };
-    match RestoreSource::latest(location, download.into()).await {
-        Ok(latest) => Ok(Some(latest)),
+    match latest {
+        Ok((latest, _)) => Ok(Some(latest)),
         Err(error) if !accepts_loss => match error.downcast_ref() {
             // That message advises an earlier time, which does not help here.
             Some(SnapshotError::Refused(_)) => {

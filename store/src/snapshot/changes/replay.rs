@@ -10,9 +10,9 @@ use kontiki_base::env::WallMs;
 use kontiki_base::ids::Revision;
 use kontiki_mvcc::INITIAL_REVISION;
 
-use super::log::{Log, SegmentName};
+use super::log::Log;
 use super::merge::{Merge, Spool};
-use super::source::{Chain, Source, check_newest_is_last, list_sources, newest};
+use super::source::{Chain, Source, Tip, check_newest_is_last, list_sources, newest};
 use super::timeline::{Mark, Search};
 use crate::snapshot::catalog::Catalog;
 use crate::snapshot::file::{self, SnapshotFile};
@@ -40,6 +40,9 @@ pub struct Replayed {
     pub file: LocalSnapshot,
     /// The name of the snapshot that it is based on.
     pub base: String,
+    /// The later snapshots that are missing or damaged, each with the cause. Their change logs were
+    /// used without them.
+    pub bridged: Vec<(String, String)>,
     /// Whether that snapshot has a change log that continues it.
     pub has_log: bool,
     /// `None` for a latest state of which the time is unknown or doubtful.
@@ -107,6 +110,14 @@ struct Replay<'a> {
     progress: OnProgress<'a>,
 }
 
+/// A verified snapshot from which a replay starts.
+struct Base {
+    /// Deletes the download on drop.
+    _copy: LocalSnapshot,
+    file: SnapshotFile,
+    status: file::SnapshotStatus,
+}
+
 /// What the segments of a log say about the moment to restore.
 struct Scan {
     search: Search,
@@ -140,16 +151,38 @@ impl Replay<'_> {
     }
 
     async fn build(&self, source: &Source) -> Result<Replayed, SnapshotError> {
-        let log = &source.log;
-        let opened = self.open_base(log).await;
-        let (_base_copy, base, status) =
-            opened.map_err(|cause| self.unusable_base(source, &cause))?;
+        // The sources whose logs lead up to that of `source`, oldest first.
+        let mut earlier = Vec::new();
+        let mut bridged = Vec::new();
+        let base = loop {
+            let oldest = earlier.first().copied().unwrap_or(source);
+            let cause = match self.open_base(&oldest.log).await {
+                Ok(base) => break base,
+                Err(cause) => cause,
+            };
+            let is_lost = !oldest.has_snapshot()
+                || matches!(
+                    cause,
+                    SnapshotError::Damaged { .. }
+                        | SnapshotError::Bolt(_)
+                        | SnapshotError::Record { .. }
+                );
+            let cause = kontiki_base::format_error_chain(&cause);
+            let previous = self.before(oldest).rfind(|other| oldest.continues(other));
+            let Some(previous) = previous.filter(|_| is_lost) else {
+                return Err(self.unusable_base(oldest, &cause));
+            };
+            bridged.push((oldest.log.snapshot.clone(), cause));
+            earlier.insert(0, previous);
+        };
+        let log = &earlier.first().copied().unwrap_or(source).log;
+        let status = &base.status;
         // A snapshot without keys reports revision 0, but a new store is at revision 1.
         let base_revision = status.revision.max(status.compact).max(INITIAL_REVISION);
         let spool_path = self.destination.with_added_extension("changes");
         let spool_file = LocalSnapshot::temporary(spool_path)?;
         let mut spool = Spool::create(spool_file.path(), base_revision)?;
-        let scan = self.scan(source, &mut spool).await?;
+        let scan = self.scan(&earlier, source, &mut spool).await?;
         let (second, revision) = match self.point {
             RestorePoint::Latest => (self.time_of(spool.revision, &scan), spool.revision),
             RestorePoint::Second(second) => {
@@ -164,7 +197,7 @@ impl Replay<'_> {
         }
         let file = LocalSnapshot::temporary(self.destination.to_owned())?;
         let merge = Merge {
-            base: base.open_db()?,
+            base: base.file.open_db()?,
             base_revision,
             spool,
             revision,
@@ -173,7 +206,8 @@ impl Replay<'_> {
         Ok(Replayed {
             file,
             base: log.snapshot.clone(),
-            has_log: !source.segments_to_end().is_empty(),
+            has_log: !source.segments_to_end().is_empty() || !bridged.is_empty(),
+            bridged,
             second,
             revision,
             highest_revision: self
@@ -185,10 +219,7 @@ impl Replay<'_> {
     }
 
     /// Fetches and verifies the snapshot that a log continues.
-    async fn open_base(
-        &self,
-        log: &Log,
-    ) -> Result<(LocalSnapshot, SnapshotFile, file::SnapshotStatus), SnapshotError> {
+    async fn open_base(&self, log: &Log) -> Result<Base, SnapshotError> {
         let download_path = self.destination.with_added_extension("base");
         let location = self.dir.join(&log.snapshot);
         let copy = location.fetch_local(download_path, self.progress).await?;
@@ -197,17 +228,23 @@ impl Replay<'_> {
             base.verify_hash(self.progress)?;
             file::status(&base, self.progress)
         })?;
-        Ok((copy, base, status))
+        Ok(Base {
+            _copy: copy,
+            file: base,
+            status,
+        })
+    }
+
+    /// Returns the sources that precede `source`, oldest first.
+    fn before(&self, source: &Source) -> std::slice::Iter<'_, Source> {
+        let is_other = |other: &&Source| other.log.snapshot != source.log.snapshot;
+        self.sources[..self.sources.iter().take_while(is_other).count()].iter()
     }
 
     /// Returns the error for a missing or damaged snapshot, with the last time that does not need it.
-    fn unusable_base(&self, source: &Source, cause: &SnapshotError) -> SnapshotError {
+    fn unusable_base(&self, source: &Source, cause: &str) -> SnapshotError {
         let name = &source.log.snapshot;
-        let earlier = self
-            .sources
-            .iter()
-            .take_while(|other| other.log.snapshot != *name);
-        let advice = match earlier.last() {
+        let advice = match self.before(source).next_back() {
             None => "there is no earlier snapshot".to_owned(),
             Some(earlier) => match earlier.last_second(self.horizon) {
                 Some(second) => format!("--at {} still works", format_second(second)),
@@ -218,15 +255,18 @@ impl Replay<'_> {
             },
         };
         SnapshotError::Refused(format!(
-            "cannot replay the changes after {name}: {}; {advice}",
-            kontiki_base::format_error_chain(cause)
+            "cannot replay the changes after {name}: {cause}; {advice}"
         ))
     }
 
     /// Adds segments to `spool` until they reach the moment to restore. The rest of the log is read
     /// only for its marks, which show whether a clock was set back later.
-    async fn scan(&self, source: &Source, spool: &mut Spool<'_>) -> Result<Scan, SnapshotError> {
-        let log = &source.log;
+    async fn scan(
+        &self,
+        earlier: &[&Source],
+        source: &Source,
+        spool: &mut Spool<'_>,
+    ) -> Result<Scan, SnapshotError> {
         let (wanted, names) = match self.point {
             RestorePoint::Latest => (i64::MAX, source.segments_to_end()),
             RestorePoint::Second(second) => (second, &source.segments[..]),
@@ -237,11 +277,21 @@ impl Replay<'_> {
             marks: Vec::new(),
         };
         let mut chain = Chain::new(spool.revision);
-        let mut downloads = stream::iter(names.iter().copied())
-            .map(|name: SegmentName| async move { (name, log.download(name).await) })
+        let mut tip = Tip::default();
+        let mut segments = Vec::new();
+        for other in earlier {
+            segments.extend(other.segments.iter().map(|name| (&other.log, *name)));
+        }
+        segments.extend(names.iter().map(|name| (&source.log, *name)));
+        let segments = &segments;
+        let mut downloads = stream::iter(0..segments.len())
+            .map(|index| async move {
+                let (log, name) = segments[index];
+                (log, name, log.download(name).await)
+            })
             .buffered(CONCURRENT_DOWNLOADS)
             .enumerate();
-        while let Some((done, (name, file))) = downloads.next().await {
+        while let Some((done, (log, name, file))) = downloads.next().await {
             (self.progress)(Progress {
                 phase: "changes",
                 done: done as u64,
@@ -253,6 +303,10 @@ impl Replay<'_> {
                 Err(error) if is_needed => return Err(broken_log(&error, &scan, spool)),
                 Err(_) => continue,
             };
+            if is_needed {
+                let checked = tip.advance(log, &segment);
+                checked.map_err(|fork| broken_log(&fork, &scan, spool))?;
+            }
             let marks = segment.marks.iter().copied();
             let mut marks = marks.filter(|mark| mark.last_second <= self.horizon);
             scan.marks.extend(marks.clone());
@@ -262,7 +316,7 @@ impl Replay<'_> {
             }
         }
         if scan.found.is_none() {
-            let complete = chain.finish(log);
+            let complete = chain.finish(&earlier.first().copied().unwrap_or(source).log);
             complete.map_err(|gap| broken_log(&gap, &scan, spool))?;
         }
         Ok(scan)

@@ -146,6 +146,18 @@ impl Changes {
 }
 
 impl Segment {
+    /// Returns the [`checksum`] of a revision, if this segment has it.
+    pub(super) fn checksum_at(&self, revision: i64) -> Option<u32> {
+        if revision == self.last {
+            return Some(self.last_checksum);
+        }
+        let changes = self.changes.iter().filter(|change| {
+            schema::revision_of(&change.revision_key).is_ok_and(|it| it.get() == revision)
+        });
+        let crc = changes.fold(0, |crc, change| crc32c::crc32c_append(crc, &change.record));
+        (self.after < revision && revision < self.last).then_some(crc)
+    }
+
     /// Reads the changes after revision `after`, up to `until` or until the segment is full. They
     /// are taken from `recent` if it continues at `after`, and otherwise from the store's history.
     pub(super) fn read(

@@ -7,11 +7,15 @@ use kontiki_base::ids::Revision;
 use kontiki_base::mutant;
 
 use super::log::{Log, SegmentName, list_logs};
+use super::segment::Segment;
 use super::timeline::Mark;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::catalog::{Catalog, Listing, Snapshot};
 use crate::snapshot::header::Header;
 use crate::snapshot::name::{format_second, snapshot_time};
+
+/// The longest time between the last mark of a log and the first of the next.
+const MAX_HANDOVER_SECONDS: u64 = 60;
 
 /// A snapshot and its change log. Either of them can be missing.
 pub(super) struct Source {
@@ -23,6 +27,11 @@ pub(super) struct Source {
 }
 
 impl Source {
+    /// Returns whether the snapshot exists, with a readable header.
+    pub(super) const fn has_snapshot(&self) -> bool {
+        self.header.is_some()
+    }
+
     /// Returns the last revision that this source has.
     pub(super) fn end(&self) -> Revision {
         let shipped = self.segments.last().map(|name| name.last);
@@ -60,6 +69,34 @@ impl Source {
             Some((a, b)) => a.raft_cluster != b.raft_cluster,
             None => own.is_restored && own.members.is_disjoint(&other.members),
         }
+    }
+
+    /// Returns whether this source's log continues that of an `earlier` one, which can then stand in
+    /// for its snapshot. A lost snapshot does not say of which cluster it was, so the two logs must
+    /// also meet in time, and share a member.
+    pub(super) fn continues(&self, earlier: &Self) -> bool {
+        let Some(first) = self.segments.first() else {
+            return earlier.end() >= self.revision && !self.is_restored_since(earlier);
+        };
+        let members = earlier.header.iter().flat_map(|header| &header.members);
+        let writers = earlier.segments.iter().map(|name| name.writer.get());
+        let began = self.segments.iter().find(|name| name.second > 0);
+        let meets_in_time = |name: &SegmentName| {
+            let mut seconds = earlier.segments.iter().map(|other| other.second);
+            seconds.any(|second| second.abs_diff(name.second) <= MAX_HANDOVER_SECONDS)
+        };
+        let needed = if self.segments_to_end().is_empty() {
+            self.revision
+        } else {
+            first.after
+        };
+        earlier.end() >= needed
+            && !self.is_restored_since(earlier)
+            && members
+                .copied()
+                .chain(writers)
+                .any(|id| id == first.writer.get())
+            && began.is_some_and(meets_in_time)
     }
 
     /// Returns what the names of the segments reveal about their marks. The revision of such a mark
@@ -249,5 +286,64 @@ impl Chain {
                 gap.after
             )))
         })
+    }
+}
+
+/// The last change so far, in a replay that goes from one log to the next. A copy of a server has
+/// the same identity as its original, so only the contents show that their logs have diverged.
+#[derive(Default)]
+pub(super) struct Tip {
+    /// The snapshot to whose log the change belongs.
+    snapshot: String,
+    revision: i64,
+    checksum: u32,
+}
+
+impl Tip {
+    /// Fails if the segment is of another log, and has another change at the tip's revision.
+    pub(super) fn advance(&mut self, log: &Log, segment: &Segment) -> Result<(), SnapshotError> {
+        if !self.snapshot.is_empty()
+            && self.snapshot != log.snapshot
+            && segment
+                .checksum_at(self.revision)
+                .is_some_and(|it| it != self.checksum)
+        {
+            return Err(SnapshotError::Refused(format!(
+                "{} is lost, and its change log differs from that of {} at revision {}",
+                log.snapshot, self.snapshot, self.revision
+            )));
+        }
+        if segment.last > self.revision {
+            *self = Self {
+                snapshot: log.snapshot.clone(),
+                revision: segment.last,
+                checksum: segment.last_checksum,
+            };
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::location::SnapshotLocation;
+
+    #[test]
+    fn next_log_must_have_the_change_with_which_the_previous_one_ends() {
+        let continue_with = |last_checksum| {
+            let mut tip = Tip::default();
+            let mut advance = |snapshot, last_checksum| {
+                let log = Log::new(&SnapshotLocation::Local("backups".into()), snapshot);
+                let segment = Segment {
+                    last: 9,
+                    last_checksum,
+                    ..Segment::default()
+                };
+                tip.advance(&log, &segment).is_ok()
+            };
+            advance("a.db", 1) && advance("b.db", last_checksum)
+        };
+        assert_eq!([1, 2].map(continue_with), [true, false]);
     }
 }
