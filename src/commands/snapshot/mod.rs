@@ -73,6 +73,10 @@ async fn save(args: SaveArgs, stop: StopSignal<'_>) -> Result<()> {
         }
         None => {
             let quorum = if args.allow_stale {
+                eprintln!(
+                    "warning: a member without a quorum answers only after it has waited for one, \
+                     and its snapshot can lack acknowledged writes"
+                );
                 Quorum::Optional
             } else {
                 Quorum::Required
@@ -86,14 +90,14 @@ async fn save(args: SaveArgs, stop: StopSignal<'_>) -> Result<()> {
 }
 
 fn suggest_stale_snapshot(error: SnapshotError) -> anyhow::Error {
-    let message = error.to_string();
-    if message.contains("no quorum") || message.contains("no leader") {
-        anyhow::anyhow!(
-            "{message}. If the quorum is lost for good, `kontiki snapshot save --allow-stale` saves \
+    match error {
+        SnapshotError::Unavailable {
+            lacks_quorum: true, ..
+        } => anyhow::anyhow!(
+            "{error}. If the quorum is lost for good, `kontiki snapshot save --allow-stale` saves \
              what a member has"
-        )
-    } else {
-        error.into()
+        ),
+        error => error.into(),
     }
 }
 

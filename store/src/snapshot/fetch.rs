@@ -4,6 +4,7 @@
 //! durable. If an endpoint fails midway, the download restarts from the beginning at the next one,
 //! because no two members produce the same bytes.
 
+use std::error::Error as _;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use pb::maintenance_client::MaintenanceClient;
 use sha2::{Digest as _, Sha256};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
-use tonic::{Request, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use super::file::HASH_BYTES;
 use super::location::{PendingSnapshot, SnapshotLocation};
@@ -90,6 +91,7 @@ pub async fn save_with(
     mut stop: StopSignal<'_>,
 ) -> Result<SavedSnapshot, SnapshotError> {
     let mut failures = Vec::new();
+    let mut lacks_quorum = false;
     for url in &remote.endpoints {
         match save_from(
             remote,
@@ -104,14 +106,22 @@ pub async fn save_with(
         {
             Ok(saved) => return Ok(saved),
             Err(FetchError::Remote(reason)) => failures.push(format!("{url}: {reason}")),
+            Err(FetchError::NoQuorum(reason)) => {
+                lacks_quorum = true;
+                failures.push(format!("{url}: {reason}"));
+            }
             Err(FetchError::Local(error)) => return Err(error),
         }
     }
-    Err(SnapshotError::Unavailable(if failures.is_empty() {
+    let causes = if failures.is_empty() {
         "no endpoints were specified".into()
     } else {
         failures.join("; ")
-    }))
+    };
+    Err(SnapshotError::Unavailable {
+        causes,
+        lacks_quorum,
+    })
 }
 
 async fn save_from(
@@ -160,6 +170,7 @@ async fn unless_stopped<T>(
 /// The origin of a failure. After a remote failure, another endpoint may succeed.
 enum FetchError {
     Remote(String),
+    NoQuorum(String),
     Local(SnapshotError),
 }
 
@@ -205,7 +216,13 @@ impl Download {
         }
         remote.authenticate_request(&channel, &mut request).await?;
         let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
-        let mut stream = client.snapshot(request).await?.into_inner();
+        let mut stream = match client.snapshot(request).await {
+            // A broken connection has this code too, but it has a source.
+            Err(status) if status.code() == Code::Unavailable && status.source().is_none() => {
+                return Err(FetchError::NoQuorum(status.message().into()));
+            }
+            response => response?.into_inner(),
+        };
         let last = next_message(&mut stream, env)
             .await?
             .ok_or_else(truncated_error)?;

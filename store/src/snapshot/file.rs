@@ -40,6 +40,12 @@ impl SnapshotFile {
 
     pub(super) fn with_size(path: &Path, bytes: u64) -> Result<Self, SnapshotError> {
         let (db_bytes, has_hash) = match bytes % 512 {
+            _ if bytes == 0 => {
+                return Err(SnapshotError::Damaged {
+                    path: path.to_owned(),
+                    reason: "the file is empty".into(),
+                });
+            }
             0 => (bytes, false),
             HASH_BYTES => (bytes - HASH_BYTES, true),
             _ => {

@@ -88,8 +88,12 @@ pub enum SnapshotError {
     #[error("interrupted before completion; nothing was changed")]
     Stopped,
     /// No endpoint returned a snapshot.
-    #[error("cannot get a snapshot from any endpoint: {0}")]
-    Unavailable(String),
+    #[error("cannot get a snapshot from any endpoint: {causes}")]
+    Unavailable {
+        causes: String,
+        /// Whether a member has refused because it has no quorum.
+        lacks_quorum: bool,
+    },
     /// The store's state could not be read.
     #[error(transparent)]
     View(#[from] ViewError),

@@ -500,6 +500,9 @@ async fn failed_restore_leaves_no_files() {
         .await
         .unwrap_err();
     assert!(error.to_string().contains("--skip-hash-check"), "{error}");
+    let error = try_restore(&[], exact_restore_plan(dir.path())).await;
+    let error = error.unwrap_err().to_string();
+    assert!(error.ends_with("the file is empty"), "{error}");
     let leftovers: Vec<_> = std::fs::read_dir(dir.path())
         .unwrap()
         .map(|e| e.unwrap().file_name())

@@ -22,7 +22,10 @@ pub(super) enum EncryptionError {
     WrongKey,
     #[error("this server's --encryption-provider-config has no such key")]
     UnknownKey,
-    #[error("this server has not received that cluster key from the other servers")]
+    #[error(
+        "this server lacks that cluster key, which it gets from the other servers, or in a restore \
+         from --recovery-key-file"
+    )]
     MissingClusterKey,
     #[error("the value is encrypted with {provider:.100}: {cause}")]
     Undecryptable { provider: String, cause: Box<Self> },
