@@ -52,19 +52,23 @@ fn system_namespace_uid(state: &Entries) -> Option<String> {
 
 /// Returns the names of the signing keys in `restored` that were revoked afterwards.
 fn revoked_token_keys(restored: &Entries, later: &Entries, is_continuous: bool) -> Vec<String> {
-    // Keys that were lost with all objects were not revoked: the restore is meant to undo that.
-    let is_intact = is_continuous && system_namespace_uid(restored) == system_namespace_uid(later);
-    let is_revoked = |name: &String| {
-        let has = |prefix: &str| later.contains_key(format!("{prefix}{name}").as_bytes());
+    let has = |prefix: &str, name: &str| later.contains_key(format!("{prefix}{name}").as_bytes());
+    let is_kept = |name: &String| {
         // The regular rotation keeps the public half of a key, for the tokens that it has signed.
         let retired = format!("{TOKEN_KEYS_PREFIX}retired.{name}.");
-        let is_retired = later.keys().any(|key| key.starts_with(retired.as_bytes()));
-        has(REVOKED_TOKEN_KEYS_PREFIX) || is_intact && !has(TOKEN_KEYS_PREFIX) && !is_retired
+        has(TOKEN_KEYS_PREFIX, name) || later.keys().any(|key| key.starts_with(retired.as_bytes()))
     };
     let keys = restored.keys();
     let names = keys.filter_map(|key| key.strip_prefix(TOKEN_KEYS_PREFIX.as_bytes()));
-    let names = names.map(|name| String::from_utf8_lossy(name).into_owned());
-    names.filter(is_revoked).collect()
+    let mut names = Vec::from_iter(names.map(|name| String::from_utf8_lossy(name).into_owned()));
+    // Keys that were lost with all objects were not revoked: the restore is meant to undo that.
+    // Another restore loses only the newer keys, whereas a revocation deletes all of them.
+    let is_missing_revoked = system_namespace_uid(restored) == system_namespace_uid(later)
+        && (is_continuous || !names.iter().any(is_kept));
+    names.retain(|name| {
+        has(REVOKED_TOKEN_KEYS_PREFIX, name) || is_missing_revoked && !is_kept(name)
+    });
+    names
 }
 
 /// Applies to `restored`, the state at `revision`, the removals that a `later` state of the same
@@ -155,6 +159,15 @@ mod tests {
         assert!(!has_key(&first));
         first.extend(state(&[(EPOCH_KEY, "5")]));
         assert!(!has_key(&restore(&first)));
+
+        let recovered = (EPOCH_KEY, "5");
+        assert!(!has_key(&restore(&state(&[namespace, recovered]))));
+        // Another restore has returned to the time before this key was made.
+        let older = ("/registry/tokenkeys/0000000000", "");
+        let mut restored = state(&[older, (KEY, ""), namespace]);
+        let later = state(&[older, namespace, recovered]);
+        carry_over(&mut restored, Revision::ZERO, &later).unwrap();
+        assert!(has_key(&restored));
     }
 
     #[test]
