@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::future::{join, join_all};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
@@ -57,8 +58,9 @@ pub(crate) async fn unmount_csi_volumes(root_dir: &RootDir) -> io::Result<()> {
         dirs.iter()
             .map(|dir| blocking::change_volume(dir, unmount_below)),
     );
-    let all = tokio::time::timeout(UNMOUNT_TIMEOUT, futures::future::join_all(tasks));
-    all.await?.into_iter().collect()
+    let all = join(join_all(tasks), csi::suspend_expansion(root_dir));
+    let (unmounted, suspended) = tokio::time::timeout(UNMOUNT_TIMEOUT, all).await?;
+    unmounted.into_iter().chain([suspended]).collect()
 }
 
 async fn tear_down(root_dir: &RootDir, uid: &str, subdirs: Vec<PathBuf>) -> io::Result<()> {

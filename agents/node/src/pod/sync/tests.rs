@@ -123,28 +123,14 @@ impl Fixture {
     }
 
     fn config(&self) -> NodeConfig {
-        NodeConfig {
-            name: "n1".into(),
-            api: ApiConfig {
-                endpoints: vec![self.url.clone()],
-                ca_pem: Vec::new(),
-                cert_pem: Vec::new(),
-                key_pem: Vec::new(),
-                transport: None,
-            },
-            runtime: Arc::clone(&self.runtime) as Arc<dyn PodRuntime>,
-            listen: None,
-            node_ip: "127.0.0.1".parse().unwrap(),
-            data_dir: self.dir.path().to_owned(),
-            log_dir: self.dir.path().join("pods"),
-            cgroup_parent: "/kubepods".into(),
-            network: Default::default(),
-            cluster_dns: None,
-            labels: Default::default(),
-            capacity: None,
-            policy: Default::default(),
-            env: Arc::clone(&self.env) as Arc<dyn Env>,
-        }
+        let api = ApiConfig {
+            endpoints: vec![self.url.clone()],
+            ca_pem: Vec::new(),
+            cert_pem: Vec::new(),
+            key_pem: Vec::new(),
+            transport: None,
+        };
+        crate::testing::node_config(api, self.runtime.clone(), self.env.clone(), self.dir.path())
     }
 
     fn start(&mut self) {

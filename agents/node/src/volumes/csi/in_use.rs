@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::CSIPersistentVolumeSource;
 use kontiki_base::object::ObjectKey;
@@ -28,6 +29,7 @@ use crate::volumes::paths::SUB_PATHS_DIR;
 
 /// The directory of the [`StagedVolume`] records, relative to the data directory.
 const STAGED_DIR: &str = "drivers/staged";
+const SUSPEND_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ensures that a driver gets only one call at a time for each volume.
 static VOLUME_LOCKS: KeyedLocks = KeyedLocks::new();
@@ -206,6 +208,25 @@ pub(in crate::volumes) async fn mount_dirs(root_dir: &RootDir) -> io::Result<BTr
         }
     }
     Ok(dirs)
+}
+
+/// Keeps the volumes from being expanded until they are published again. A driver refuses to expand
+/// a volume that is not mounted, and that error is final.
+pub(in crate::volumes) async fn suspend_expansion(root_dir: &RootDir) -> io::Result<()> {
+    let records = all_records(root_dir).await?.into_iter().flatten();
+    let suspend = |(dir, record): (PathBuf, VolumeRecord)| async move {
+        // A call to the driver can hang. The caller tries again.
+        let lock = tokio::time::timeout(SUSPEND_LOCK_TIMEOUT, lock_volume(&record.volume));
+        let _guard = lock.await?;
+        let Some(mut record) = blocking::with_path(&dir, read_record).await? else {
+            return Ok(());
+        };
+        record.grows = None;
+        checkpoint::save(&dir.join(RECORD_FILE), &record).await
+    };
+    let growing = records.filter(|(_, record)| record.grows.is_some());
+    let tasks = Vec::from_iter(growing.map(suspend));
+    futures::future::join_all(tasks).await.into_iter().collect()
 }
 
 pub(super) async fn has_reported_volumes() -> bool {

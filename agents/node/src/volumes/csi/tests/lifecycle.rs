@@ -97,21 +97,10 @@ impl Fixture {
     }
 
     fn node_config(&self, runtime: Arc<dyn PodRuntime>) -> NodeConfig {
+        let env = Arc::new(SystemEnv::new());
         NodeConfig {
-            name: "n1".into(),
-            api: self.api.clone(),
-            runtime,
-            listen: None,
-            node_ip: "127.0.0.1".parse().unwrap(),
-            data_dir: self.root_dir.data_dir().to_owned(),
             log_dir: self.dir.path().join("logs"),
-            cgroup_parent: "/kubepods".into(),
-            network: Default::default(),
-            cluster_dns: None,
-            labels: Default::default(),
-            capacity: None,
-            policy: Default::default(),
-            env: Arc::new(SystemEnv::new()),
+            ..crate::testing::node_config(self.api.clone(), runtime, env, self.root_dir.data_dir())
         }
     }
 
