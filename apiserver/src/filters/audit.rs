@@ -32,6 +32,7 @@ use crate::request::grpc_frames::split_messages;
 use crate::request::path::{Path, ResourcePath};
 use crate::request::request_info::RequestInfo;
 use crate::response::typed::objects_in;
+use crate::storage::writer::SERVER_PREFIX;
 use crate::util::body_tap::tap;
 
 /// Header values are truncated to this length.
@@ -81,6 +82,13 @@ fn format_now(env: &dyn Env) -> String {
         millis.div_euclid(1_000),
         i32::try_from(millis.rem_euclid(1_000) * 1_000_000).unwrap_or(0),
     )
+}
+
+/// Returns whether a server relays a request of a node, which has authenticated to that server.
+fn is_node_session(caller: &User, effective_user: &User) -> bool {
+    caller.name.starts_with(SERVER_PREFIX)
+        && caller.in_group("system:masters")
+        && effective_user.node_name().is_some()
 }
 
 /// Appends `chunk` to `buffer`, up to one byte more than the limit for audited bodies.
@@ -194,7 +202,10 @@ impl AuditRecorder {
     ) -> Option<QueuedEvent> {
         let shared = self.0.as_ref()?;
         let mut record = shared.lock();
-        if *effective_user != record.user {
+        if is_node_session(&record.user, effective_user) {
+            record.base_event["user"] = effective_user.to_json();
+            record.user = effective_user.clone();
+        } else if *effective_user != record.user {
             record.base_event["impersonatedUser"] = effective_user.to_json();
             record.author = effective_user
                 .in_group(kontiki_experiment::author::GROUP)

@@ -218,3 +218,25 @@ async fn policy_for_a_user_also_selects_the_requests_of_their_experiments() {
         kontiki_experiment::author::GROUP
     );
 }
+
+#[tokio::test]
+async fn request_of_a_node_session_is_audited_as_that_of_its_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let rules =
+        "\n- {level: Metadata, userGroups: ['system:nodes'], omitStages: [RequestReceived]}";
+    let server =
+        Server::start_with_security(&LocalKv::new(), audit_settings(dir.path(), rules, None)).await;
+    let admin = TypedClient::admin(&server).await;
+    let identity = server.pki.issue("kontiki:s1", &["system:masters"]);
+    let session = TypedClient::connect(server.grpc_channel(Some(identity)).await).await;
+    // An administrator who impersonates a node stays accountable, so the rule does not select her.
+    for (client, node) in [(&admin, "system:node:a"), (&session, "system:node:b")] {
+        let client = client.with("impersonate-user", node);
+        let client = client.with("impersonate-group", "system:nodes");
+        let list = client.call("core.v1.Secrets/List", json!({})).await;
+        list.unwrap_err();
+    }
+    let [event] = Fixture { dir, server, admin }.events().await;
+    assert_eq!(event["user"]["username"], "system:node:b");
+    assert!(event["impersonatedUser"].is_null());
+}
