@@ -117,9 +117,10 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
             &BTreeMap::new(),
         );
     }
+    let has_quorum = report.problems.iter().all(|p| p.cause != report::NO_QUORUM);
     print_table(
         "NODE READY ADDRESS CPU MEMORY VERSION",
-        report.nodes.iter().map(node_row),
+        report.nodes.iter().map(|node| node_row(node, has_quorum)),
         pids,
     );
     for Problem {
@@ -200,10 +201,12 @@ fn backup_row(member: &Member, now: i64) -> Option<Vec<String>> {
     ])
 }
 
-fn node_row(node: &Node) -> Vec<String> {
+/// Without a quorum, nothing updates the conditions of nodes.
+fn node_row(node: &Node, has_quorum: bool) -> Vec<String> {
     let ready = format!(
         "{}{}",
         match (node.ready, node.suspected) {
+            _ if !has_quorum => "unknown",
             (false, _) => "NO",
             (true, true) => "SUSPECTED",
             (true, false) => "yes",

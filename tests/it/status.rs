@@ -212,5 +212,7 @@ fn status_reports_problems_with_one_of_three_servers_up() {
             "{expected}: {status:?}"
         );
     }
+    let node = status.stdout.lines().find(|row| row.starts_with("node-1"));
+    assert!(node.is_some_and(|row| row.contains("unknown")), "{node:?}");
     log.expect_ok();
 }

@@ -1,7 +1,7 @@
 //! Derives a cluster's problems from its status report, most serious first, each with a suggested
 //! remedy.
 
-use super::report::{Backup, Member, Problem, Role, StatusReport, format_age};
+use super::report::{Backup, Member, NO_QUORUM, Problem, Role, StatusReport, format_age};
 use crate::fitness::problem::{BEHIND, CLOCK, FILE_DESCRIPTORS, MEMORY, NO_LEADER, UNREACHABLE};
 use crate::floating::{FLOATING_ADDRESS, NO_HOLDER};
 
@@ -98,7 +98,7 @@ fn quorum_problem(report: &StatusReport) -> Option<Problem> {
         );
         return Some(Problem::new(
             "",
-            "no-quorum",
+            NO_QUORUM,
             description,
             "start the servers that are down; if they are permanently lost, run on the last \
              server: kontiki server install --recover",

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The URL path at which servers serve the report.
 pub const STATUS_PATH: &str = "/console/status";
+/// The cause of the problem that the reporting server reaches no majority of the voters.
+pub const NO_QUORUM: &str = "no-quorum";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
