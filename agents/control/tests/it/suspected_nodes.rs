@@ -238,6 +238,7 @@ fn spare_serves_at_once_and_goes_when_the_node_returns() {
         f.run(silence, false);
         assert_eq!(f.active_pods().len(), 2, "{silence}");
         assert!(f.ready_endpoints().len() == 1 && f.ready_endpoints() != [f.pod.clone()]);
+        f.assert_explanation(&format!("Its spare {} is ready.", f.ready_endpoints()[0]));
         let status = &f.c.get(Kind::Deployment, "web").unwrap()["status"];
         assert_eq!([&status["replicas"], &status["readyReplicas"]], [1, 1]);
         f.set_ready(Kind::Node, "True");

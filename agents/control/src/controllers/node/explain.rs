@@ -59,14 +59,31 @@ pub fn explain_unreachable_node(pod: &Pod, state: &ClusterState, now: WallMs) ->
             explain_eviction(pod, node, state, now),
         ));
     } else {
-        lines.push(
-            "The pod's controller starts a spare without waiting. If the node comes back, the \
-             spare is deleted."
-                .into(),
-        );
+        lines.push(explain_spare(pod, state));
         lines.push(explain_eviction(pod, node, state, now));
     }
     lines
+}
+
+fn explain_spare(pod: &Pod, state: &ClusterState) -> String {
+    let owner = meta::controller_uid(&pod.metadata).unwrap_or_default();
+    let others = state.pods.owned_by(&owner);
+    let spares = others.filter(|other| {
+        suspicion::spare_for(other) == Some(suspicion::replica_name(pod))
+            && other.metadata.name != pod.metadata.name
+            && meta::is_active(other)
+    });
+    let present = match spares.max_by_key(|spare| meta::is_pod_ready(spare)) {
+        Some(spare) if meta::is_pod_ready(spare) => {
+            format!("Its spare {} is ready.", meta::name(&spare.metadata))
+        }
+        Some(spare) => format!(
+            "Its spare {} is not ready yet.",
+            meta::name(&spare.metadata)
+        ),
+        None => "The pod's controller starts a spare without waiting.".into(),
+    };
+    format!("{present} If the node comes back, the spare is deleted.")
 }
 
 fn explain_silence(node: &Node, now: WallMs) -> String {
