@@ -84,12 +84,12 @@ pub async fn run(args: &HistoryArgs) -> Result<()> {
             "; --routine shows more"
         };
         let since = range.since.unwrap_or(client.complete_since);
-        let kinds = if target.resource.is_empty() {
-            " to the kinds that you may list"
-        } else {
-            ""
+        let objects = match (target.resource.as_str(), target.name.as_str()) {
+            ("", _) => "the kinds that you may list".to_owned(),
+            (resource, "") => resource.to_owned(),
+            (resource, name) => format!("{resource}/{name}"),
         };
-        eprintln!("no changes{kinds}{scope} since {since:.0}{hint}");
+        eprintln!("no changes to {objects}{scope} since {since:.0}{hint}");
         Ok(())
     } else if target.name.is_empty() {
         render::print(&format_changes(&changes))
