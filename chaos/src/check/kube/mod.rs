@@ -320,6 +320,23 @@ pub fn container_runs(history: &History) -> Vec<ContainerRun<'_>> {
     runs
 }
 
+/// Like [`container_runs`], but a container that is killed as soon as its frozen node resumes counts
+/// as stopped since the freeze. The node's watchdog was frozen too, and could not act earlier.
+fn unfrozen_container_runs(history: &History) -> Vec<ContainerRun<'_>> {
+    const MAX_KILL_DELAY: Nanos = SECOND;
+    let mut runs = container_runs(history);
+    let faults = history.faults.iter();
+    for freeze in faults.filter(|fault| fault.took_effect() && fault.name() == "node-freeze") {
+        let frozen = freeze.at..history.heal_time(freeze).saturating_add(MAX_KILL_DELAY);
+        for run in &mut runs {
+            if frozen.contains(&run.until) && freeze.nodes.iter().any(|node| node == run.node) {
+                run.until = freeze.at.max(run.from);
+            }
+        }
+    }
+    runs
+}
+
 /// Returns whether the run ended normally with no fault in its last 10 s, so that all controllers
 /// must have converged.
 pub fn has_settled(history: &History) -> bool {
@@ -482,6 +499,27 @@ pub(super) mod tests {
         };
         assert_eq!(excused(vec![0]), [0, 1, 0, 0, 1]);
         assert_eq!(excused(vec![0, 1]), [0, 1, 1, 1, 1]);
+    }
+
+    #[test]
+    fn frozen_container_has_stopped_only_if_it_is_killed_when_it_resumes() {
+        let end = |exit_at| {
+            let history = History {
+                node_records: vec![start(1, "n", "a"), exit(exit_at, "n", "a")],
+                faults: vec![FaultRecord {
+                    kind: "node-freeze".into(),
+                    ..node_cut(10, "n")
+                }],
+                heals: vec![crate::history::HealRecord {
+                    id: 0,
+                    at: 60 * SECOND,
+                    detail: String::new(),
+                }],
+                ..History::default()
+            };
+            unfrozen_container_runs(&history)[0].until / SECOND
+        };
+        assert_eq!([60 * SECOND + 5, 62 * SECOND].map(end), [10, 62]);
     }
 
     #[test]

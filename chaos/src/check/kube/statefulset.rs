@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::{Outcome, Tally, Violation, format_time};
 use super::{
-    ContainerRun, container_runs, controller_of, disruption_reason, int_at, namespaced_name,
-    object_changes, uid,
+    ContainerRun, controller_of, disruption_reason, int_at, namespaced_name, object_changes, uid,
+    unfrozen_container_runs,
 };
 use crate::history::History;
 
@@ -34,7 +34,7 @@ pub fn check(history: &History) -> Outcome {
         }
     }
     let mut by_name: BTreeMap<&str, Vec<ContainerRun<'_>>> = BTreeMap::new();
-    for run in container_runs(history) {
+    for run in unfrozen_container_runs(history) {
         if let Some(name) = names_by_uid.get(run.uid) {
             tally.count("containers with an identity");
             by_name.entry(name).or_default().push(run);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use super::super::{Outcome, Tally, Violation, format_time};
 use super::node_lifecycle::{NODES_PREFIX, is_abandoned};
 use super::object_history::ObjectHistory;
-use super::{container_runs, int_at, is_deleting, namespaced_name, object_changes, uid};
+use super::{int_at, is_deleting, namespaced_name, object_changes, uid, unfrozen_container_runs};
 use crate::check::store::revision_times::RevisionTimes;
 use crate::history::History;
 
@@ -36,7 +36,7 @@ pub fn check(history: &History) -> Outcome {
             removed.insert(uid(pod).to_owned(), (change.revision, namespaced_name(pod)));
         }
     }
-    for run in container_runs(history)
+    for run in unfrozen_container_runs(history)
         .into_iter()
         .filter(|run| !run.node_failed)
     {
