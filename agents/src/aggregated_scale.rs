@@ -24,15 +24,13 @@ fn error(code: Code, message: String) -> ApiError {
 
 /// Users choose the parts of a reference, and the request has the server's permissions, so no part
 /// may change the structure of the path.
-fn path_segment(text: &str) -> Result<&str, ApiError> {
+pub(crate) fn path_segment(text: &str) -> Result<&str, ApiError> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     if text.chars().all(is_plain) && !text.trim_matches('.').is_empty() {
         return Ok(text);
     }
-    Err(error(
-        Code::Invalid,
-        format!("{text:?} is not a valid name"),
-    ))
+    let message = format!("{text:?} is not a valid name");
+    Err(ApiError::new("build a path", Code::Invalid, message))
 }
 
 /// Returns the plural name of a kind in an APIResourceList, if it has a `scale` subresource.

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead as _, BufReader};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use kontiki_tests::cluster::kontiki_binary;
@@ -63,8 +63,7 @@ print(server.server_port, flush=True)
 sys.stdin.read()
 "#;
 
-/// A simulated host-network pod that represents the adapter, its Service, and a CRD with a scale
-/// subresource.
+/// A simulated host-network pod that represents an extension server, and its Service.
 const ADAPTER_MANIFESTS: &str = r"
 {apiVersion: v1, kind: Pod, metadata: {name: adapter, labels: {app: adapter}}, spec: {hostNetwork: true, containers: [{name: a, image: a}]}}
 ---
@@ -76,7 +75,10 @@ metadata: {name: adapter, labels: {kubernetes.io/service-name: adapter}}
 addressType: IPv4
 ports: [{port: PORT}]
 endpoints: [{addresses: [10.244.0.2], targetRef: {kind: Pod, name: adapter}}]
----
+";
+
+/// A CRD with a scale subresource.
+const CREWS: &str = r"
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: crews.example.com}
@@ -140,6 +142,22 @@ fn apply(cluster: &Cluster, yaml: &str) {
             &write_manifest(cluster, yaml),
         ])
         .expect_ok();
+}
+
+/// Runs a Python server behind the Service `adapter`, until its standard input is closed.
+pub(crate) fn start_extension_server(cluster: &Cluster, script: &str) -> Child {
+    let mut server = Command::new("python3")
+        .args(["-c", script])
+        .args(["pki/admin.crt", "pki/admin.key"].map(|name| cluster.file(name)))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(server.stdout.take().unwrap()).lines();
+    let port = lines.next().unwrap().unwrap();
+    apply(cluster, &ADAPTER_MANIFESTS.replace("PORT", &port));
+    wait_for(cluster, "condition=Ready pod/adapter");
+    server
 }
 
 fn why_scale(cluster: &Cluster, args: &[&str]) -> Output {
@@ -274,28 +292,9 @@ fn hpa_scales_custom_resource_to_zero_and_back_on_adapter_metrics() {
         return;
     }
     let cluster = Cluster::start(1, 1);
-    let mut python = Command::new("python3");
-    python
-        .args(["-c", ADAPTER_SCRIPT])
-        .args(["pki/admin.crt", "pki/admin.key"].map(|name| cluster.file(name)));
-    let mut adapter = python
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    apply(
-        &cluster,
-        &ADAPTER_MANIFESTS.replace(
-            "PORT",
-            &BufReader::new(adapter.stdout.take().unwrap())
-                .lines()
-                .next()
-                .unwrap()
-                .unwrap(),
-        ),
-    );
+    let mut adapter = start_extension_server(&cluster, ADAPTER_SCRIPT);
+    apply(&cluster, CREWS);
     wait_for(&cluster, "condition=Established crd/crews.example.com");
-    wait_for(&cluster, "condition=Ready pod/adapter");
     apply(
         &cluster,
         "{apiVersion: example.com/v1, kind: Crew, metadata: {name: crew}, spec: {size: 1, pods: \

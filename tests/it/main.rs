@@ -2,6 +2,7 @@
 //! only once.
 
 mod addresses;
+mod aggregated_gc;
 mod autoscaling;
 mod bench_cluster;
 mod bench_kube;

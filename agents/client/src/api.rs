@@ -265,6 +265,15 @@ impl Client {
         }
     }
 
+    /// Returns a clone that starts at the first server, and whose failovers move no other clone.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        Self {
+            current_server: Arc::default(),
+            ..self.clone()
+        }
+    }
+
     /// Returns a clone that records its requests in `metrics`.
     #[must_use]
     pub fn with_metrics(&self, metrics: Arc<RequestMetrics>) -> Self {
@@ -614,10 +623,7 @@ impl Client {
         if self.current_server.load(Ordering::Relaxed) == 0 || self.server_count() == 1 {
             return false;
         }
-        let probe = Self {
-            current_server: Arc::default(),
-            ..self.clone()
-        };
+        let probe = self.detached();
         let has_recovered = probe.current_revision(Kind::Namespace).await.is_ok()
             && probe.current_server.load(Ordering::Relaxed) == 0;
         if has_recovered {
@@ -885,6 +891,16 @@ impl Client {
         }
     }
 
+    /// An aggregated API knows no leadership terms. There, only the preconditions of a write keep a
+    /// former leader from acting on an old state.
+    fn write_options_for(&self, kind: Kind) -> pb::WriteOptions {
+        let mut options = self.write_options();
+        if kind.is_aggregated() {
+            options.fence_term = 0;
+        }
+        options
+    }
+
     fn create_request(
         &self,
         kind: Kind,
@@ -934,7 +950,7 @@ impl Client {
             r#ref: Some(object_ref(kind, key, subresource)),
             r#type: patch_type.into(),
             patch: patch.to_string().into_bytes().into(),
-            options: Some(self.write_options()),
+            options: Some(self.write_options_for(kind)),
         }
     }
 
@@ -956,7 +972,7 @@ impl Client {
             preconditions,
             grace_period_seconds: options.grace_period_seconds,
             propagation_policy: options.propagation_policy.to_owned(),
-            options: Some(self.write_options()),
+            options: Some(self.write_options_for(kind)),
         }
     }
 

@@ -47,6 +47,15 @@ impl ApiError {
         self.code == Code::Internal && self.message.contains("failed calling webhook")
     }
 
+    /// Returns whether the server does not serve the resource, so that it cannot say whether the
+    /// object exists. As in Kubernetes, only the message says so.
+    pub fn is_unknown_resource(&self) -> bool {
+        self.code == Code::NotFound
+            && self
+                .message
+                .contains("could not find the requested resource")
+    }
+
     /// Returns whether the server refused to create an object because its namespace is terminating.
     pub fn is_namespace_terminating(&self) -> bool {
         self.code == Code::Forbidden && self.invalid_fields == ["metadata.namespace"]

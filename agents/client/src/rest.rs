@@ -23,6 +23,7 @@ pub struct Request {
     pub path: String,
     /// `null` sends no body. The body of a PATCH is a server-side apply.
     pub body: Value,
+    accept: &'static str,
 }
 
 impl Request {
@@ -31,6 +32,16 @@ impl Request {
             method,
             path: path.into(),
             body,
+            accept: "application/json",
+        }
+    }
+
+    /// Asks for only the metadata of a list's objects. A server may send whole objects anyway.
+    pub fn list_metadata(path: impl Into<String>) -> Self {
+        Self {
+            accept: "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,\
+                     application/json",
+            ..Self::get(path)
         }
     }
 
@@ -81,7 +92,7 @@ pub async fn send(
     let builder = http::Request::builder()
         .method(&request.method)
         .uri(&request.path)
-        .header(ACCEPT, "application/json");
+        .header(ACCEPT, request.accept);
     let content_type = match request.method {
         Method::PATCH => "application/apply-patch+yaml",
         _ => "application/json",

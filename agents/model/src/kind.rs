@@ -37,6 +37,8 @@ pub struct KindInfo {
     /// The value of an object's `kind` field, such as `Foo`.
     pub kind: String,
     pub namespaced: bool,
+    /// Whether an extension API server stores the objects. Their revisions are then its own.
+    pub is_aggregated: bool,
 }
 
 impl KindInfo {
@@ -235,6 +237,11 @@ kinds! {
 }
 
 impl Kind {
+    /// See [`KindInfo::is_aggregated`].
+    pub const fn is_aggregated(self) -> bool {
+        matches!(self, Self::Other(info) if info.is_aggregated)
+    }
+
     /// Returns the `apiVersion`, such as `v1` or `apps/v1`.
     pub fn api_version(self) -> String {
         if self.group().is_empty() {
@@ -304,7 +311,11 @@ impl Kind {
         let known = registrations(&registry.by_plural, &info.group, &info.plural)
             .iter()
             .copied()
-            .find(|known| known.kind == info.kind && known.namespaced == info.namespaced);
+            .find(|known| {
+                known.kind == info.kind
+                    && known.namespaced == info.namespaced
+                    && known.is_aggregated == info.is_aggregated
+            });
         let info: &'static KindInfo = match known {
             Some(known) => known,
             None if registry.count >= limits::MAX_CUSTOM_KINDS => return Err(info),
@@ -411,6 +422,7 @@ mod tests {
             plural: "foos".into(),
             kind: "Foo".into(),
             namespaced: true,
+            is_aggregated: false,
         };
         assert_eq!(
             (
@@ -437,6 +449,7 @@ mod tests {
             plural: "pods".into(),
             kind: "Pod".into(),
             namespaced: true,
+            is_aggregated: false,
         };
         assert_eq!(Kind::register(pods).unwrap(), Kind::Pod);
     }

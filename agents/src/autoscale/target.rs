@@ -32,13 +32,15 @@ pub(super) enum TargetError {
     NoSelector { kind: Kind, name: String },
 }
 
-/// Returns the kind that an object reference names.
+/// Returns the kind that an object reference names, if the cluster stores it.
 pub(super) fn resolve_kind(reference: &CrossVersionObjectReference) -> Result<Kind, TargetError> {
     let version = reference.api_version.as_deref().unwrap_or("v1");
-    Kind::from_reference(version, &reference.kind).ok_or_else(|| TargetError::UnknownKind {
-        kind: reference.kind.clone(),
-        api_version: version.to_owned(),
-    })
+    let kind = Kind::from_reference(version, &reference.kind);
+    kind.filter(|kind| !kind.is_aggregated())
+        .ok_or_else(|| TargetError::UnknownKind {
+            kind: reference.kind.clone(),
+            api_version: version.to_owned(),
+        })
 }
 
 /// The `scale` subresource of an HPA's target.

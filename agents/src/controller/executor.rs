@@ -4,6 +4,8 @@
 //! batches (1, 2, 4, …) as in Kubernetes' controllers. Every write is fenced by the term in which
 //! the plan was made.
 
+use std::borrow::Cow;
+
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
@@ -242,7 +244,7 @@ impl PlanExecutor<'_> {
                     .await
                     .map_err(to_stop_reason(key))?;
                 let response = self
-                    .client
+                    .client_for(*kind)
                     .patch(*kind, key, subresource, *patch_type, patch)
                     .await;
                 ignore_not_found(*kind, response).map_err(to_stop_reason(key))
@@ -310,6 +312,15 @@ impl PlanExecutor<'_> {
         }
     }
 
+    /// The failure of an aggregated API must not move all controllers to another server.
+    fn client_for(&self, kind: Kind) -> Cow<'_, Client> {
+        if kind.is_aggregated() {
+            Cow::Owned(self.client.detached().without_retries())
+        } else {
+            Cow::Borrowed(&self.client)
+        }
+    }
+
     async fn create(
         &self,
         kind: Kind,
@@ -362,10 +373,10 @@ impl PlanExecutor<'_> {
             },
             uid.clone(),
         );
-        match self.client.delete(kind, key, options).await {
+        match self.client_for(kind).delete(kind, key, options).await {
             Ok(response) if response.removed => Ok(is_watched(kind).then_some(expected_deletion)),
             Ok(response) => Ok(response.object.and_then(|o| expect_write(kind, o.revision))),
-            Err(error) if error.code == Code::NotFound => {
+            Err(error) if is_gone(kind, &error) => {
                 Ok(is_watched(kind).then_some(expected_deletion))
             }
             // If another object has taken the name, the intended object is already deleted.
@@ -436,9 +447,9 @@ impl PlanExecutor<'_> {
     }
 
     async fn get_optional(&self, kind: Kind, key: &ObjectKey) -> Result<Option<Value>, ApiError> {
-        match self.client.get(kind, key).await {
+        match self.client_for(kind).get(kind, key).await {
             Ok(object) => object.parse().map(Some),
-            Err(error) if error.code == Code::NotFound => Ok(None),
+            Err(error) if is_gone(kind, &error) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -470,9 +481,10 @@ fn batchable_len(steps: &[Step<'_>], independent: bool) -> usize {
     steps.iter().take_while(|s| batch_key(s) == first).count()
 }
 
-/// Returns whether the informers of this process observe writes to this kind.
+/// Returns whether the informers of this process observe writes to this kind, in the order of the
+/// store's revisions.
 fn is_watched(kind: Kind) -> bool {
-    kind != Kind::Event
+    kind != Kind::Event && !kind.is_aggregated()
 }
 
 fn expect_write(kind: Kind, revision: Revision) -> Option<ExpectedWrite> {
@@ -486,9 +498,15 @@ fn ignore_not_found(
 ) -> Result<Option<ExpectedWrite>, ApiError> {
     match response {
         Ok(object) => Ok(expect_write(kind, object.revision)),
-        Err(error) if error.code == Code::NotFound => Ok(None),
+        Err(error) if is_gone(kind, &error) => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Returns whether the error says that the object does not exist. The objects of a deleted CRD are
+/// gone, but those of a deleted APIService are not.
+fn is_gone(kind: Kind, error: &ApiError) -> bool {
+    error.code == Code::NotFound && !(kind.is_aggregated() && error.is_unknown_resource())
 }
 
 fn controller_uid(object: &Value) -> Option<Uid> {

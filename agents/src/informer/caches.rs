@@ -1,7 +1,7 @@
 //! The state that the informers maintain: the [`ClusterState`], the scheduler's snapshot, and the
 //! revision up to which each kind is synced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -91,6 +91,10 @@ pub struct Caches {
     pub(super) metadata_listed_at: AtomicI64,
     /// Why the API server cannot read the stored objects for the metadata informer.
     pub(super) metadata_error: watch::Sender<Option<String>>,
+    pub(super) api_services_changed: Notify,
+    /// The resources that are built in or have a CRD, as `PLURAL.GROUP`. Kinds are registered under
+    /// this lock, so that an aggregated kind never replaces one of these.
+    pub(super) stored_resources: Mutex<BTreeSet<String>>,
     pub(crate) unreadable: UnreadableObjects,
     /// Every heartbeat looks its node up here, which is cheaper than locking the state.
     unready_nodes: Mutex<BTreeMap<String, String>>,
@@ -142,6 +146,8 @@ impl Caches {
             metadata_synced: AtomicBool::new(false),
             metadata_listed_at: AtomicI64::new(0),
             metadata_error: watch::Sender::new(None),
+            api_services_changed: Notify::new(),
+            stored_resources: Mutex::default(),
             unreadable: UnreadableObjects::default(),
             unready_nodes: Mutex::default(),
             reconnect: Notify::new(),

@@ -15,7 +15,8 @@ use kontiki_base::{Code, Revision, Uid};
 use kontiki_client::api::jittered;
 use kontiki_client::error::ApiError;
 use kontiki_control::Kind;
-use kontiki_control::cluster_state::{GraphEntry, ObjectId};
+use kontiki_control::cluster_state::{ClusterState, GraphEntry, ObjectId};
+use kontiki_control::controllers::ReconcileRequest;
 use kontiki_control::controllers::cluster::gc;
 use kontiki_control::controllers::policy::quota;
 use kontiki_control::kind::KindInfo;
@@ -23,6 +24,10 @@ use kontiki_proto::api as pb;
 
 use super::caches::Caches;
 use crate::containment::Work;
+
+/// The group and the resource.
+pub(super) const API_SERVICES: (&str, &str) = ("apiregistration.k8s.io", "apiservices");
+const CRDS: (&str, &str) = ("apiextensions.k8s.io", "customresourcedefinitions");
 
 /// Runs the informer until the future is dropped.
 pub(super) async fn run(caches: Arc<Caches>) {
@@ -77,6 +82,7 @@ async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Resu
             .state()
             .graph
             .all()
+            .filter(|(id, _)| !id.kind.is_aggregated())
             .map(|(id, _)| id.clone())
             .collect()
     } else {
@@ -126,13 +132,18 @@ async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Resu
 fn register_kind(caches: &Caches, kind: pb::KindNames) {
     let scope_has_changed = Kind::from_gvk(&format!("{}/", kind.group), &kind.kind)
         .is_some_and(|known| known.namespaced() != kind.namespaced);
+    let mut stored = caches.stored_resources.lock();
+    stored.insert(format!("{}.{}", kind.resource, kind.group));
     let names = KindInfo {
         group: kind.group,
         plural: kind.resource,
         kind: kind.kind,
         namespaced: kind.namespaced,
+        is_aggregated: false,
     };
-    if let Err(names) = Kind::register(names) {
+    let registered = Kind::register(names);
+    drop(stored);
+    if let Err(names) = registered {
         tracing::warn!(
             group = names.group,
             kind = names.kind,
@@ -186,18 +197,22 @@ fn apply_metadata(
     entries: Vec<(ObjectId, Option<GraphEntry>)>,
     revision: Revision,
 ) {
+    for (id, entry) in &entries {
+        if (id.kind.group(), id.kind.plural()) == CRDS {
+            let mut stored = caches.stored_resources.lock();
+            match entry {
+                Some(_) => stored.insert(id.key.name.clone()),
+                None => stored.remove(&id.key.name),
+            };
+        }
+    }
     let ids = entries.iter().map(|(id, _)| id);
+    let is_api_service = |id: &ObjectId| (id.kind.group(), id.kind.plural()) == API_SERVICES;
+    let has_api_service = ids.clone().any(is_api_service);
     let mountable = ids.filter(|id| matches!(id.kind, Kind::ConfigMap | Kind::Secret));
     let mountable: Vec<ObjectId> = mountable.cloned().collect();
     let mut state = caches.state_mut();
-    let dirty: Vec<_> = entries
-        .into_iter()
-        .flat_map(|(id, entry)| {
-            let deltas = state.observe(id.clone(), entry);
-            let describe = || Work::on_metadata_change(id, &state);
-            caches.requests_for_object(&state, &deltas, describe)
-        })
-        .collect();
+    let dirty = update_graph(caches, &mut state, entries);
     state.graph.advance_revision(revision);
     drop(state);
     for id in mountable {
@@ -206,9 +221,33 @@ fn apply_metadata(
             .with(|feed| feed.invalidate_version(id.kind, &id.key));
     }
     caches.enqueue_all(dirty);
+    if has_api_service {
+        caches.api_services_changed.notify_one();
+    }
     if revision > Revision::ZERO {
         caches.metadata_synced.store(true, Ordering::Release);
         set_error(caches, None);
     }
     caches.progressed.notify_waiters();
+}
+
+/// Applies changes that have no revision of this cluster's store.
+pub(super) fn observe(caches: &Caches, entries: Vec<(ObjectId, Option<GraphEntry>)>) {
+    let dirty = update_graph(caches, &mut caches.state_mut(), entries);
+    caches.enqueue_all(dirty);
+}
+
+/// Returns the reconciles that the changes trigger.
+fn update_graph(
+    caches: &Caches,
+    state: &mut ClusterState,
+    entries: Vec<(ObjectId, Option<GraphEntry>)>,
+) -> Vec<ReconcileRequest> {
+    let mut dirty = Vec::new();
+    for (id, entry) in entries {
+        let deltas = state.observe(id.clone(), entry);
+        let describe = || Work::on_metadata_change(id, state);
+        dirty.extend(caches.requests_for_object(state, &deltas, describe));
+    }
+    dirty
 }

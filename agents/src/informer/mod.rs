@@ -5,6 +5,7 @@
 //!   sessions of this process share.
 //! - `reflector`: lists and watches one kind.
 //! - `metadata`: watches the metadata of all objects on a single stream.
+//! - `aggregated`: does the same for the objects of aggregated APIs.
 //! - `scales`: reads the `scale` subresources of custom resources on demand.
 //! - `dispatch`: applies a change to the caches and passes it on.
 //! - `handlers`: calls the controllers' event handlers.
@@ -13,6 +14,7 @@
 //! - `feed_source`: the publisher of the node feed.
 //! - `unreadable`: Warning events for objects that cannot be decoded.
 
+mod aggregated;
 mod caches;
 mod dispatch;
 mod feed_source;
@@ -49,6 +51,7 @@ impl Caches {
             })
             .collect();
         let metadata_task = self.spawn_supervised("survey", metadata::run);
+        let aggregated_task = self.spawn_supervised("discovery", aggregated::run);
         let packer = self.spawn_supervised("rest", |caches| async move {
             loop {
                 caches.env.sleep(PACK_INTERVAL).await;
@@ -61,7 +64,7 @@ impl Caches {
             () = shutdown => {}
             () = self.prefer_own_server() => {}
         }
-        drop((tasks, metadata_task, packer));
+        drop((tasks, metadata_task, aggregated_task, packer));
         self.stopped.send_replace(true);
     }
 

@@ -24,6 +24,7 @@ async fn pdb_reads_the_scale_of_a_custom_resource() {
         plural: "pools".into(),
         kind: "Pool".into(),
         namespaced: true,
+        is_aggregated: false,
     })
     .unwrap();
     let fake = FakeApiServer::new();

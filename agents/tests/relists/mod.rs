@@ -37,6 +37,7 @@ async fn cluster_scoped_dependent_is_collected_when_its_owners_kind_changes_scop
         plural: "pools".into(),
         kind: "Pool".into(),
         namespaced,
+        is_aggregated: false,
     };
     Kind::register(pools(true)).unwrap();
     let fake = FakeApiServer::new();

@@ -38,11 +38,14 @@ impl GrpcApi {
         if convert::resolve_resource(&self.storage, Some(resource)).is_ok() {
             return None;
         }
-        let apis = self.aggregator.discovery_with_metrics();
-        let api = apis.into_iter().find(|api| {
+        let apis = self.aggregator.discovery_with_metrics().into_iter();
+        let versions = apis.filter(|api| {
             api.group == resource.group
                 && (resource.version.is_empty() || api.version == resource.version)
-        })?;
+        });
+        // The preferred version of a group need not have all of its resources.
+        let is_wanted = |other: &Value| str_at(other, &["name"]) == resource.resource;
+        let api = versions.min_by_key(|api| !api.resources.iter().any(is_wanted))?;
         Some(Remote {
             bridge: &self.bridge,
             resource: api::Resource {

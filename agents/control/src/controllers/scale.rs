@@ -45,6 +45,7 @@ pub fn of_pod(state: &ClusterState, pod: &Pod, now: WallMs) -> Result<Option<Sca
     let key = ObjectKey::new(meta::namespace(&pod.metadata), owner.name.clone());
     let uid = Uid(owner.uid.clone());
     let id = state.graph.owner_id(&key.namespace, owner);
+    let id = id.filter(|id| !id.kind.is_aggregated());
     let scale = match id.as_ref().map(|id| id.kind) {
         Some(Kind::Deployment) => of_deployment(state, &key, uid),
         Some(Kind::Other(_)) => id
@@ -157,7 +158,8 @@ fn from_reading(
 /// Returns whether the scale of the pod's controller can change without any event.
 pub fn needs_polling(pod: &Pod) -> bool {
     meta::controller_of(&pod.metadata)
-        .is_some_and(|owner| Kind::from_gvk(&owner.api_version, &owner.kind).is_none())
+        .map(|owner| Kind::from_gvk(&owner.api_version, &owner.kind))
+        .is_some_and(|kind| kind.is_none_or(Kind::is_aggregated))
 }
 
 /// Returns `spec.replicas`, which the API server defaults to 1.

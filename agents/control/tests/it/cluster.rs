@@ -226,6 +226,7 @@ fn custom_resources_are_deleted_with_owner_and_namespace() {
         plural: plural.into(),
         kind: kind_name.into(),
         namespaced: true,
+        is_aggregated: false,
     };
     let foo = Kind::register(kind_info("foos", "Foo")).unwrap();
     let bar = Kind::register(kind_info("bars", "Bar")).unwrap();

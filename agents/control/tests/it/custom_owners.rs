@@ -14,6 +14,7 @@ fn register(group: &str, plural: &str, namespaced: bool) -> Kind {
         plural: plural.into(),
         kind: "Pool".into(),
         namespaced,
+        is_aggregated: false,
     })
     .unwrap()
 }

@@ -82,6 +82,10 @@ pub struct OwnerGraph {
     undecodable: BTreeSet<ObjectId>,
     /// The graph contains every change up to this revision.
     revision: Revision,
+    /// Whether each aggregated kind is being watched, so that the graph has all of its objects.
+    aggregated: BTreeMap<Kind, bool>,
+    /// Set while a server that has just started looks for the objects of aggregated APIs.
+    pub is_discovering: bool,
 }
 
 /// Decrements a count, and removes its entry when it reaches zero.
@@ -101,7 +105,8 @@ impl OwnerGraph {
     /// Inserts an entry and returns the one that it replaces.
     pub fn upsert(&mut self, id: ObjectId, mut entry: GraphEntry) -> Option<GraphEntry> {
         // Most updates change neither the identity nor the owners, and so no index.
-        if let Some(old) = self.entries.get_mut(&id)
+        if let Some((known, old)) = self.entries.range_mut::<ObjectId, _>(&id..=&id).next()
+            && known.kind.is_aggregated() == id.kind.is_aggregated()
             && old.uid == entry.uid
             && old.owners == entry.owners
         {
@@ -114,12 +119,10 @@ impl OwnerGraph {
         for owner in entry.owners.iter() {
             self.dependents.insert(Uid(owner.uid.clone()), id.clone());
         }
-        *self
-            .counts_by_namespace
-            .entry(id.key.namespace.clone())
-            .or_default()
-            .entry(id.kind)
-            .or_default() += 1;
+        if !id.kind.is_aggregated() {
+            let counts = self.counts_by_namespace.entry(id.key.namespace.clone());
+            *counts.or_default().entry(id.kind).or_default() += 1;
+        }
         *self
             .uid_hashes
             .entry(fnv64(entry.uid.0.as_bytes()))
@@ -145,12 +148,14 @@ impl OwnerGraph {
 
     /// Removes an entry and returns it.
     pub fn remove(&mut self, id: &ObjectId) -> Option<GraphEntry> {
-        let old = self.entries.remove(id)?;
+        let (known, old) = self.entries.remove_entry(id)?;
         self.undecodable.remove(id);
         for owner in old.owners.iter() {
             self.dependents.remove(&Uid(owner.uid.clone()), id);
         }
-        if let Some(kinds) = self.counts_by_namespace.get_mut(&id.key.namespace) {
+        if !known.kind.is_aggregated()
+            && let Some(kinds) = self.counts_by_namespace.get_mut(&id.key.namespace)
+        {
             decrement(kinds, &id.kind);
             if kinds.is_empty() {
                 self.counts_by_namespace.remove(&id.key.namespace);
@@ -179,15 +184,38 @@ impl OwnerGraph {
         self.entries.get(id)
     }
 
-    /// Returns the ID that a reference from `namespace` names, or `None` if its kind is unknown.
-    /// The owner need not exist. If the kind name is ambiguous, the owner's UID decides.
+    /// Records whether the objects of an aggregated kind are being watched.
+    pub fn set_watched(&mut self, kind: Kind, is_watched: bool) {
+        self.aggregated.insert(kind, is_watched);
+    }
+
+    /// Returns whether an object of this kind that the graph lacks can be taken as deleted.
+    pub fn is_complete(&self, kind: Kind) -> bool {
+        !kind.is_aggregated() || self.aggregated.get(&kind) == Some(&true)
+    }
+
+    /// Returns every aggregated kind that the graph has had.
+    pub fn aggregated_kinds(&self) -> impl Iterator<Item = Kind> {
+        self.aggregated.keys().copied()
+    }
+
+    /// Leaves out the objects of a CRD that has taken over the kind.
+    pub fn ids_of_aggregated_kind(&self, kind: Kind) -> impl Iterator<Item = &ObjectId> {
+        let ids = self.range_from(kind, "").map(|(id, _)| id);
+        ids.filter(|id| id.kind.is_aggregated())
+    }
+
+    /// Returns the ID that a reference from `namespace` names, or `None` if its kind is unknown or
+    /// not [complete](Self::is_complete). The owner need not exist. If the kind name is ambiguous,
+    /// the owner's UID decides.
     pub fn owner_id(&self, namespace: &str, owner: &OwnerReference) -> Option<ObjectId> {
         let id = |kind: Kind| ObjectId {
             kind,
             key: ObjectKey::new(if kind.namespaced() { namespace } else { "" }, &owner.name),
         };
         let exists = |id: &ObjectId| self.get(id).is_some_and(|entry| entry.uid.0 == owner.uid);
-        let kind = Kind::from_reference(&owner.api_version, &owner.kind)?;
+        let kind = Kind::from_reference(&owner.api_version, &owner.kind);
+        let kind = kind.filter(|kind| self.is_complete(*kind))?;
         let existing = kind.namesakes().into_iter().map(id).find(exists);
         Some(existing.unwrap_or_else(|| id(kind)))
     }
@@ -247,7 +275,7 @@ impl OwnerGraph {
         self.entries.iter().map(|(id, entry)| (&**id, entry))
     }
 
-    /// Returns the number of objects of each kind in a namespace.
+    /// Returns the number of objects of each kind in a namespace, except for aggregated kinds.
     pub fn counts_by_kind(&self, namespace: &str) -> impl Iterator<Item = (Kind, u64)> {
         self.counts_by_namespace
             .get(namespace)

@@ -88,6 +88,7 @@ fn vpa_objects() -> [(Kind, Value); 2] {
             plural: plural.into(),
             kind: kind_name.into(),
             namespaced,
+            is_aggregated: false,
         })
         .expect("a simulation registers only a few kinds")
     };

@@ -27,6 +27,8 @@ pub const ORPHAN_FINALIZER: &str = "orphan";
 
 /// How often an owner's deletion is retried while a possible dependent cannot be decoded.
 const UNDECODABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The same while the dependents in aggregated APIs are not known yet.
+const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of the owner that an owner reference points to (upstream's `classifyReferences`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,7 +140,9 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     if entry.deleting {
         let may_be_dependent =
             |other: &ObjectId| !id.kind.namespaced() || other.key.namespace == id.key.namespace;
-        if graph.undecodable().any(may_be_dependent) {
+        if graph.is_discovering {
+            plan.requeue_after(DISCOVERY_RETRY_DELAY);
+        } else if graph.undecodable().any(may_be_dependent) {
             plan.requeue_after(UNDECODABLE_RETRY_DELAY);
         } else if entry.has_finalizer(ORPHAN_FINALIZER) {
             orphan_dependents(graph, &id, entry, &mut plan);
@@ -149,8 +153,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         }
         return plan;
     }
-    let has_unknown_kind =
-        |o: &OwnerReference| Kind::from_reference(&o.api_version, &o.kind).is_none();
+    let has_unknown_kind = |o: &OwnerReference| graph.owner_id(&id.key.namespace, o).is_none();
     if entry.owners.iter().any(has_unknown_kind) {
         plan.requeue_after(UNKNOWN_KIND_RETRY_DELAY);
     }
