@@ -2,8 +2,8 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use kontiki_proto::settings_file;
@@ -45,18 +45,31 @@ pub fn write_private(path: &Path, text: &str) -> Result<()> {
 /// Writes and fsyncs a temporary file, then renames it. Existing certificates are reused, so a
 /// partly written one must never appear.
 fn write_atomic(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".new");
-    let temp_path = PathBuf::from(name);
-    // A leftover temporary file would keep its old mode.
-    let _ = fs::remove_file(&temp_path);
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(&temp_path)?;
+    // `install` and the running service can write the same file at once, so the name is unique.
+    let mut file = tempfile::Builder::new()
+        .prefix(".new-")
+        .permissions(fs::Permissions::from_mode(mode))
+        .tempfile_in(path.with_file_name("."))?;
     file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temp_path, path)?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
     fs::File::open(path.with_file_name("."))?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_writes_of_one_file_all_succeed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("epoch.json");
+        std::thread::scope(|scope| {
+            for text in ["agent", "installer"] {
+                let path = &path;
+                scope.spawn(move || (0..50).for_each(|_| write_atomic(path, text, 0o600).unwrap()));
+            }
+        });
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
 }
