@@ -8,10 +8,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use kontiki_tests::cluster::kontiki_binary;
+
+use kontiki_tests::stores::{StoreCluster, StoreKind};
 use kontiki_tests::{Cluster, run};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
+
+use crate::machines::assert_fails_with;
 
 fn bench(args: &str) -> Command {
     kontiki_tests::take_turn();
@@ -62,6 +66,30 @@ fn interrupted_run_deletes_its_objects_and_keeps_an_earlier_chart() {
     assert!(rest.last().unwrap().contains("interrupted"), "{rest:?}");
     let args = ["get", "nodes,namespaces", "-l=kontiki.dev/bench", "-o=name"];
     assert_eq!(cluster.kubectl(&args).expect_ok().trim(), "");
+}
+
+#[test]
+fn cluster_or_store_that_is_in_use_is_refused() {
+    if !kontiki_skip::have("kubectl") || !kontiki_skip::have("etcdctl") {
+        return;
+    }
+    let cluster = Cluster::start(1, 0);
+    cluster.kubectl(&["run", "web", "--image=web"]).expect_ok();
+    let mut command = bench("--run create");
+    let output = run(
+        command.env("KUBECONFIG", cluster.file("kubeconfig")),
+        Duration::from_secs(600),
+    );
+    assert_fails_with(output, "runs pods");
+
+    let store = StoreCluster::start(StoreKind::Kontiki, 1);
+    let put = ["put", "/registry/namespaces/default", "{}"];
+    store.etcdctl(&[0], &put).expect_ok();
+    let address = store.endpoint(0).replace("http://", "");
+    let mut command = Command::new(kontiki_binary());
+    command.args("bench etcd --run put:1 --repeat 1 --duration 1s --keys 1 --endpoints".split(' '));
+    let output = run(command.arg(address), Duration::from_secs(600));
+    assert_fails_with(output, "holds a Kubernetes cluster");
 }
 
 #[test]

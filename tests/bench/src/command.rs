@@ -33,7 +33,7 @@ enum BenchCommand {
     /// To compare with a real etcd on this machine: `kontiki bench etcd --start`. To compare
     /// running stores: `kontiki bench etcd --endpoints 127.0.0.1:2379 --vs 127.0.0.1:3379`. The
     /// benchmark writes keys under /registry/bench, /registry/range, /registry/pods/bench and
-    /// /registry/watched: never run it against a store that is in use.
+    /// /registry/watched, and refuses the store of a Kubernetes cluster.
     #[command(after_help = scenario::workloads_help())]
     Etcd(Box<EtcdArgs>),
     /// Benchmark a Kubernetes API server, alone or against another server
@@ -50,7 +50,8 @@ enum BenchCommand {
     /// The load has the shape of upstream's clusterloader2 load test: Deployments with Services,
     /// Secrets and ConfigMaps are created, scaled, rolled and deleted. The nodes run in this
     /// process and report their pods as running without starting containers. They are tainted, but
-    /// real nodes add routes to them: do not run this against a cluster that is in use.
+    /// real nodes add routes to them. A cluster that runs pods outside kube-system must therefore
+    /// be named with --context or --kubeconfig.
     ///
     /// Start with `kontiki bench cluster --start --nodes 100`. With --kube-apiserver, the
     /// kube-controller-manager and kube-scheduler in the same directory are started too, and the

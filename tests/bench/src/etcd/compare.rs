@@ -199,6 +199,9 @@ fn selected_scenarios(args: &EtcdArgs) -> Result<Vec<Scenario>> {
 
 async fn start_targets(args: &EtcdArgs) -> Result<Vec<Target>> {
     if !args.start {
+        for endpoint in args.endpoints.first().into_iter().chain(args.vs.first()) {
+            store_cluster::ensure_no_cluster(*endpoint).await?;
+        }
         let vs = (!args.vs.is_empty()).then(|| Target::external("theirs", args.vs.clone()));
         return Ok(
             std::iter::once(Target::external("ours", args.endpoints.clone()))

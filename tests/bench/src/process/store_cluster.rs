@@ -220,6 +220,23 @@ async fn linearizable_read(endpoint: SocketAddr) -> Result<()> {
     Ok(())
 }
 
+/// Fails if a store holds a Kubernetes cluster, whose API server could not decode a benchmark's keys.
+pub(crate) async fn ensure_no_cluster(endpoint: SocketAddr) -> Result<()> {
+    let request = pb::RangeRequest {
+        key: "/registry/namespaces/default".into(),
+        count_only: true,
+        ..Default::default()
+    };
+    let response = KvClient::new(connect(endpoint).await?).range(request).await;
+    let response = response.with_context(|| format!("cannot read from {endpoint}"))?;
+    anyhow::ensure!(
+        response.into_inner().count == 0,
+        "the store at {endpoint} holds a Kubernetes cluster, which the benchmark's keys would \
+         damage: measure an empty store, or use --start"
+    );
+    Ok(())
+}
+
 /// Calls a member's `Maintenance.Status`.
 async fn member_status(endpoint: SocketAddr) -> Result<pb::StatusResponse> {
     let response = MaintenanceClient::new(connect(endpoint).await?)

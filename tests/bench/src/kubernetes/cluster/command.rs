@@ -169,6 +169,15 @@ async fn measure_existing(args: &ClusterArgs) -> Result<Vec<Report>> {
         namespace: None,
     };
     let mut clients = vec![first.connect()?];
+    if args.kubeconfig.is_none() && args.context.is_none() {
+        let path = "/api/v1/pods?limit=1&fieldSelector=metadata.namespace!%3Dkube-system";
+        let pods = clients[0].get(path).await?;
+        ensure!(
+            pods["items"][0].is_null(),
+            "kubectl's current cluster runs pods, which the benchmark would disturb: use --start, \
+             or name a cluster with --context or --kubeconfig"
+        );
+    }
     if args.vs.is_some() {
         clients.push(
             KubeArgs {
