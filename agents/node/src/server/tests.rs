@@ -137,27 +137,17 @@ fn node_config(
     env: Arc<dyn Env>,
 ) -> NodeConfig {
     let (cert, key) = ca.issue(NODE);
+    let api = ApiConfig {
+        endpoints: vec![url],
+        ca_pem: ca.cert.pem().into(),
+        cert_pem: cert.into(),
+        key_pem: key.into(),
+        transport: None,
+    };
     NodeConfig {
-        name: "n1".into(),
-        api: ApiConfig {
-            endpoints: vec![url],
-            ca_pem: ca.cert.pem().into(),
-            cert_pem: cert.into(),
-            key_pem: key.into(),
-            transport: None,
-        },
-        runtime,
         listen: Some(([127, 0, 0, 1], port).into()),
-        node_ip: [127, 0, 0, 1].into(),
-        data_dir: dir.to_owned(),
-        log_dir: dir.join("pods"),
         cgroup_parent: "/k".into(),
-        network: Default::default(),
-        cluster_dns: None,
-        labels: Default::default(),
-        capacity: None,
-        policy: Default::default(),
-        env,
+        ..crate::testing::node_config(api, runtime, env, dir)
     }
 }
 
