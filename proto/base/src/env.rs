@@ -9,10 +9,6 @@ use crate::BoxFuture;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MonoTime(pub Duration);
 
-// The released name. It appears in the public API of `kontiki-proto`.
-#[doc(hidden)]
-pub use self::MonoTime as Mono;
-
 impl MonoTime {
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub fn since(self, earlier: MonoTime) -> Duration {

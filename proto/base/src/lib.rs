@@ -9,6 +9,7 @@
 //! - [`object`]: Kubernetes object identifiers, and the conversion between `resourceVersion` and
 //!   [`Revision`].
 //! - [`auth`]: etcd's authentication and authorization errors.
+//! - [`backoff`]: exponential back-off between retries.
 //! - [`build_info`]: the commit and the profile of the running binary.
 //! - [`error_chain`]: formatting of an error together with its sources.
 //! - [`code`]: error codes, each with its gRPC code, HTTP status, Kubernetes reason and retry
@@ -31,6 +32,7 @@
 //! - [`yaml`]: limits, YAML 1.1 scalars and a writer for YAML.
 
 pub mod auth;
+pub mod backoff;
 pub mod build_info;
 pub mod code;
 pub mod env;
