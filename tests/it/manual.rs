@@ -8,7 +8,7 @@ use kontiki_skip::skip;
 use kontiki_tests::run::{download, have};
 use kontiki_tests::{Cluster, python, run};
 
-use crate::sdk::go::{go_command, has_debian_go};
+use crate::sdk::go::build_example;
 use crate::tidy::repo_root;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
@@ -109,7 +109,7 @@ fn grpc_client_examples_run() {
         );
     }
     let example = ExampleDir::new(&cluster, "go");
-    if let Some(binary) = build_go(&example.dir, &example.write_example("hello.go")) {
+    if let Some(binary) = build_example(&example.dir, &example.write_example("hello.go")) {
         example.run_example(&mut Command::new(binary));
     }
 }
@@ -143,39 +143,4 @@ pub(crate) fn node_modules() -> Option<PathBuf> {
         }
     }
     Some(modules)
-}
-
-/// Builds a Go example in `dir`. Records a skipped test and returns `None` if a tool is missing.
-pub(crate) fn build_go(dir: &Path, source: &Path) -> Option<PathBuf> {
-    let generators = ["protoc", "protoc-gen-go", "protoc-gen-go-grpc"];
-    if !has_debian_go() || !generators.into_iter().all(have) {
-        return None;
-    }
-    let package = dir.join("src/hello");
-    std::fs::create_dir_all(package.join("api"))
-        .expect("the package directory should be creatable");
-    // Debian's generators predate proto3 optional fields and setting the Go package on the command
-    // line. These edits do not change the wire format.
-    let proto = read(&repo_root().join("proto/api/resources.proto")).replace("  optional ", "  ");
-    let proto = proto.replace(
-        "package kontiki.api.v1;",
-        "package kontiki.api.v1;\noption go_package = \"hello/api;api\";",
-    );
-    std::fs::write(package.join("resources.proto"), proto)
-        .expect("the proto file should be writable");
-    let mut protoc = Command::new("protoc");
-    protoc
-        .current_dir(&package)
-        .args(["-I.", "--go_out=api", "--go-grpc_out=api"]);
-    protoc.args([
-        "--go_opt=paths=source_relative",
-        "--go-grpc_opt=paths=source_relative",
-    ]);
-    run(protoc.arg("resources.proto"), COMMAND_TIMEOUT).expect_ok();
-    std::fs::copy(source, package.join("hello.go"))
-        .expect("the example should be copied into its package");
-    let mut go = go_command(dir);
-    go.args(["build", "-o", "hello", "hello"]);
-    run(&mut go, COMMAND_TIMEOUT).expect_ok();
-    Some(dir.join("hello"))
 }

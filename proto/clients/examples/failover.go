@@ -66,7 +66,7 @@ func connect() *grpc.ClientConn {
 	me := must(tls.LoadX509KeyPair("admin.crt", "admin.key"))
 	reconnect := backoff.DefaultConfig
 	reconnect.MaxDelay = time.Second
-	return must(grpc.Dial("kontiki:///kubernetes",
+	return must(grpc.NewClient("kontiki:///kubernetes",
 		grpc.WithResolvers(servers),
 		grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{RootCAs: roots, Certificates: []tls.Certificate{me}})),
 		grpc.WithContextDialer(dial),

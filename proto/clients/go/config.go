@@ -3,6 +3,7 @@ package kontiki
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"time"
 )
 
@@ -64,7 +65,7 @@ func configOf(merged *kubeconfig, contextName string) (Config, error) {
 	if err != nil {
 		return Config{}, err
 	}
-	config := Config{Namespace: "default", Timeout: defaultTimeout, Logger: defaultLogger()}
+	config := Config{Namespace: "default", Timeout: defaultTimeout, Logger: slog.Default()}
 	if selected.has("namespace") {
 		config.Namespace = selected.text("namespace")
 	}

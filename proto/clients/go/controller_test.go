@@ -3,6 +3,7 @@ package kontiki
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"testing"
 	"time"
 )
@@ -22,7 +23,7 @@ func TestEachKeyIsDeliveredOnceAtItsEarliestTime(t *testing.T) {
 
 func TestKeyIsReconciledAgainAfterAnError(t *testing.T) {
 	ctx, stop := context.WithCancel(testContext(t))
-	controller := &Controller{Queue: NewWorkQueue(), logger: defaultLogger()}
+	controller := &Controller{Queue: NewWorkQueue(), logger: slog.Default()}
 	controller.Queue.Add(Key{Name: "a"}, 0)
 	calls := 0
 	wantEqual(t, nil, controller.Run(ctx, func(context.Context, Key) error {

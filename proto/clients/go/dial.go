@@ -24,13 +24,17 @@ func dial(address string, config *tls.Config) (*grpc.ClientConn, error) {
 	reconnect := backoff.DefaultConfig
 	reconnect.BaseDelay = reconnectInterval
 	reconnect.MaxDelay = 2 * reconnectInterval
-	// Debian 12's grpc-go has no NewClient. Dial is supported throughout version 1.
-	return grpc.Dial("passthrough:///"+address,
+	conn, err := grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(grpccredentials.NewTLS(config)),
 		grpc.WithContextDialer(dialTCP),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: connectTimeout}),
 		grpc.WithUserAgent("kontiki-sdk"),
 	)
+	if err != nil {
+		return nil, err
+	}
+	conn.Connect()
+	return conn, nil
 }
 
 func dialTCP(ctx context.Context, address string) (net.Conn, error) {

@@ -12,10 +12,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
 
-use super::go::GoPath;
+use super::go::{GoModule, build_example};
 use super::greeter::{self, Greeter};
 use super::process::{Background, Frozen};
-use crate::manual::{ExampleDir, build_go, node_modules};
+use crate::manual::{ExampleDir, node_modules};
 use crate::services::leader_pid;
 use crate::tidy::repo_root;
 
@@ -41,7 +41,7 @@ fn start_stock_clients(cluster: &Cluster, interpreter: &Path) -> Vec<Background>
         );
         commands.push(("javascript", node));
     }
-    if let Some(binary) = build_go(&dir, &examples.join("failover.go")) {
+    if let Some(binary) = build_example(&dir, &examples.join("failover.go")) {
         commands.push(("go", Command::new(binary)));
     }
     let servers = [0, 1, 2].map(|index| format!("127.0.0.1:{}", cluster.server(index)["api"]));
@@ -84,7 +84,7 @@ fn clients_continue_when_a_server_freezes_or_dies() {
     else {
         return;
     };
-    let go = GoPath::install();
+    let go = GoModule::install();
     let cluster = Cluster::start(3, 0);
     greeter::install_crd(&cluster);
     let mut commands = vec![

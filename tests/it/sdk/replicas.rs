@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use super::gate::Gate;
-use super::go::GoPath;
+use super::go::GoModule;
 use super::greeter::{self, Greeter};
 use super::history::History;
 use super::process::Frozen;
@@ -49,8 +49,8 @@ fn run(scenario: &Scenario) {
     let interpreter = python::interpreter().filter(|_| have("kubectl") && have("etcdctl"));
     let (Some(interpreter), Some(go), Some(mutant)) = (
         interpreter,
-        GoPath::install(),
-        GoPath::install().map(GoPath::without_fencing),
+        GoModule::install(),
+        GoModule::install().map(GoModule::without_fencing),
     ) else {
         return;
     };

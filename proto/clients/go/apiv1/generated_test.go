@@ -27,6 +27,6 @@ func TestGeneratedCodeIsCurrent(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !proto.Equal(current.File[0], protodesc.ToFileDescriptorProto(File_api_resources_proto)) {
-		t.Fatal("resources.proto has changed: run `GO111MODULE=off go generate doc.go` in proto/clients/go/apiv1")
+		t.Fatal("resources.proto has changed: run `go generate` in proto/clients/go/apiv1")
 	}
 }

@@ -1,7 +1,0 @@
-//go:build go1.21
-
-package kontiki
-
-import "log/slog"
-
-func defaultLogger() Logger { return slog.Default() }
