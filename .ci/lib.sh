@@ -8,7 +8,7 @@ cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
 target_dir=$(realpath -m "${CARGO_TARGET_DIR:-$repo/target}")
 host_arch=$(uname -m)
 # Debian installs runc, nft and iptables in sbin, which is not in every user's PATH.
-PATH=$PATH:/usr/sbin:/sbin:$cache/tools/bin
+PATH=$cache/tools/bin:$PATH:/usr/sbin:/sbin
 
 manifest_field() { sed -n "s/^$1 = \"\(.*\)\"/\1/p" "$repo/Cargo.toml"; }
 version=$(manifest_field version)

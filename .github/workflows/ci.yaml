@@ -40,6 +40,11 @@ jobs:
           key: ${{ matrix.target }}
           cache-directories: ${{ env.KONTIKI_CACHE }}
       - if: matrix.target == 'test'
+        uses: actions/setup-go@v6
+        with:
+          go-version-file: proto/clients/go/go.mod
+          cache-dependency-path: proto/clients/*/go.sum
+      - if: matrix.target == 'test'
         run: cargo install --locked cargo-deny --version '~0.19'
       # With CI=true, a test that lacks a program fails. Only `make test` installs those programs.
       - run: CI=${{ matrix.target == 'test' }} make ${{ matrix.target }}

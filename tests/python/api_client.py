@@ -11,10 +11,10 @@ import uuid
 
 sys.path.insert(0, sys.argv[1])
 
-import grpc  # noqa: E402
-from google.rpc import error_details_pb2, status_pb2  # noqa: E402
-import resources_pb2 as pb  # noqa: E402
-import resources_pb2_grpc as rpc  # noqa: E402
+import grpc
+import resources_pb2 as pb
+import resources_pb2_grpc as rpc
+from google.rpc import error_details_pb2, status_pb2
 
 CONFIG_MAPS = pb.Resource(group="", version="v1", resource="configmaps")
 RUN = uuid.uuid4().hex[:8]
@@ -129,7 +129,7 @@ def check_transact(stub):
     versions = {i["metadata"]["resourceVersion"] for i in items if i["metadata"]["name"] in names}
     assert versions == {str(done.revision)}, versions
 
-    before, items = listed(stub)
+    _, items = listed(stub)
     writes = [pb.Write(create=create(f"{RUN}-u{i}", {})) for i in range(49)] + [pb.Write(create=create(names[0], {}))]
     fails_with(grpc.StatusCode.ALREADY_EXISTS, lambda: stub.Transact(pb.TransactRequest(writes=writes)))
     _, after = listed(stub)

@@ -7,6 +7,7 @@ const MAX_SEPARATE_LANES = 12;
 const casesWith = result => DATA.cases.filter(c => c.result === result);
 const list = lines => lines.length ? el("ul", { class: "lines" }, lines.map(line => el("li", {}, line))) : null;
 const section = (title, ...content) => put(main, {}, [el("h2", {}, title), content]);
+// eslint-disable-next-line no-control-regex
 const withoutColors = text => text.replace(/\x1b\[[0-9;]*m/g, "");
 const folded = (title, lines) => lines.some(Boolean) ? el("details", {}, el("summary", {}, title), el("pre", {}, withoutColors(lines.join("\n")))) : null;
 

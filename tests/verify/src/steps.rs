@@ -88,6 +88,7 @@ pub(crate) const TEST: &[Step] = &[
         "require cargo-deny",
         "cargo deny --locked check bans licenses sources",
     ]),
+    step("script-lints", &[".ci/lint-scripts"]),
     step("manual-machine", &["tests/manual/machine/self-test"]),
     step("build", &[BUILD]),
     step("chaos-real", &[
@@ -152,6 +153,8 @@ const SLOW_CHECKS: &[Step] = &[
     step("manual", &[
         ROOT,
         OPTIMIZED,
+        // The pages' machines have no route out, and get Go's modules from the host's cache.
+        "go -C proto/clients/go mod tidy -diff",
         "GLOBIGNORE=docs/how-to/grpc.md",
         r#"cargo manual --binary "$target_dir/release/kontiki" docs/{start,how-to}/*.md"#,
     ]),

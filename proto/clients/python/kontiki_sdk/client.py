@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from .api import Api
 from .connection import Connection
 from .election import Candidate
-from .fence import RESOURCES
+from .fence import RESOURCES, Fence
 from .fenced_api import FencedApi
 from .informer import Key
 from .kubeconfig import Config
@@ -131,6 +131,7 @@ class Leader(Client):
     """
 
     identity: str
+    _fence: Fence
 
     def call(self, method: str, request: dict, *, timeout: float | None = None):
         """Like `Client.call`, but the only write is Transact."""

@@ -31,7 +31,7 @@ OPTIONS = [
     ("grpc.enable_http_proxy", 0),
     ("grpc.primary_user_agent", "kontiki-sdk"),
 ]
-ROUND_ROBIN = {"loadBalancingConfig": [{"round_robin": {}}]}
+ROUND_ROBIN: dict[str, list[dict]] = {"loadBalancingConfig": [{"round_robin": {}}]}
 # There is no retry policy, because gRPC's gives up after five attempts and cannot restart a list.
 SERVICE_CONFIG = {**ROUND_ROBIN, "healthCheckConfig": {"serviceName": ""}}
 FAILOVER = ("kontiki-failover", "true")

@@ -92,7 +92,7 @@ class Controller:
         logged and the key is retried with backoff. `run` returns after `stop`, and raises the error
         of a watch that cannot continue.
         """
-        backoff = collections.defaultdict(lambda: MIN_BACKOFF)
+        backoff: dict[Key, float] = collections.defaultdict(lambda: MIN_BACKOFF)
         try:
             self._wait_for_informers()
             self._reconciling_thread = threading.current_thread()

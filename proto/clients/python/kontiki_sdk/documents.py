@@ -24,7 +24,7 @@ class _Loader(yaml.SafeLoader):
 
 def parse_manifests(text: str | bytes) -> list[dict]:
     """Returns the objects in a text, without empty documents, and a List's items in its place."""
-    objects = []
+    objects: list[dict] = []
     for document in _parse(text):
         is_list = isinstance(document, dict) and document.get("kind") == "List"
         objects.extend(document.get("items") or () if is_list else [document])

@@ -120,7 +120,7 @@ class Candidate:
     def _run(self, on_loss):
         try:
             self._keep_renewing()
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 (passed on to the caller)
             self._loss = error
             on_loss(error)
 

@@ -63,7 +63,7 @@ class Envtest:
         self.seed = ready["seed"]
         if ready["faultLog"]:
             # An open file stays readable after the server has removed it.
-            self._log = open(ready["faultLog"], encoding="utf-8")
+            self._log = open(ready["faultLog"], encoding="utf-8")  # noqa: SIM115
 
     def hits(self) -> list[str]:
         """Returns a line for each fault that has hit. Also works after `close`."""

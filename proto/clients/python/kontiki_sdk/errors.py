@@ -38,7 +38,9 @@ class ApiError(Exception):
     def from_rpc(cls, failed: grpc.RpcError) -> "ApiError":
         """Converts the error of a grpcio call."""
         error = cls(failed.code(), failed.details() or "")
-        encoded = dict(failed.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
+        # The stubs of grpcio do not know that each entry is a pair.
+        trailers: dict[str, bytes] = dict(failed.trailing_metadata() or ())  # type: ignore[arg-type]
+        encoded = trailers.get("grpc-status-details-bin", b"")
         for detail in status_pb2.Status.FromString(encoded).details:
             if detail.Unpack(info := error_details_pb2.ErrorInfo()):
                 error.reason = info.reason

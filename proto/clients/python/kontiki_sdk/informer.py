@@ -23,7 +23,8 @@ class Key(NamedTuple):
 
     @classmethod
     def of(cls, obj: Message) -> "Key":
-        return cls(obj.metadata.namespace, obj.metadata.name)
+        metadata = obj.metadata  # type: ignore[attr-defined]  # Its class is made at run time.
+        return cls(metadata.namespace, metadata.name)
 
     def __str__(self):
         return f"{self.namespace}/{self.name}" if self.namespace else self.name
@@ -48,7 +49,7 @@ class Informer:
         self._on_change = on_change
         self._on_stop = on_stop
         self._lock = threading.Lock()
-        self._objects = {}
+        self._objects: dict[Key, Message] = {}
         self._error = None
         self._synced_or_stopped = threading.Event()
         threading.Thread(target=self._run, name="kontiki-informer", daemon=True).start()
@@ -92,7 +93,7 @@ class Informer:
                 else:
                     self._apply(event)
             self._error = InformerClosed("the informer or its client is closed")
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 (passed on to the caller)
             self._error = error
         self._synced_or_stopped.set()
         self._on_stop()

@@ -193,5 +193,7 @@ with Client.from_kubeconfig() as client:
     with mock.patch("threading.Thread.start", side_effect=KeyboardInterrupt):
         client.api("v1", "pods")
 """
-        done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=90)
+        done = subprocess.run(
+            [sys.executable, "-c", program], capture_output=True, timeout=90, check=False
+        )
         self.assertIn(b"KeyboardInterrupt", done.stderr)
