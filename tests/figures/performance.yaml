@@ -124,17 +124,6 @@
         Seconds until a new pod runs: phases.name=restart.seconds_until_new_pod_runs
         Nodes marked unreachable: phases.name=restart.nodes_marked_unreachable
 
-- name: scheduler
-  command: bench schedule -o json --nodes 5000 --pods 5000 --run plain,affinity,spread,preemption,load
-  tables:
-    - columns: ["5,000 nodes", Pods, Decisions per second]
-      rows:
-        Resource requests only: cases.case=plain.pods|pods_per_second
-        Affinity by zone and anti-affinity by host: cases.case=affinity.pods|pods_per_second
-        Spread over zones: cases.case=spread.pods|pods_per_second
-        Every pod preempts another: cases.case=preemption.pods|pods_per_second
-        The Deployments of a whole cluster: cases.case=load.pods|pods_per_second
-
 - name: cluster-5000
   long: true
   command: >-
@@ -145,22 +134,13 @@
       rows: *cluster
     - *restart
 
-- name: store-large
-  long: true
-  command: bench large -o json --small 1000 --large 20000 --memory 1000
+- name: scheduler
+  command: bench schedule -o json --nodes 5000 --pods 5000 --run plain,affinity,spread,preemption,load
   tables:
-    - columns: [With 1 GB of memory, 1 GB of data, 20 GB of data]
+    - columns: ["5,000 nodes", Pods, Decisions per second]
       rows:
-        Seconds from the start to the first read: start_seconds
-        Random reads per second: workloads.workload=reads of random keys.per_second
-        Random puts per second: workloads.workload=puts to random keys.per_second
-
-- name: mutants
-  long: true
-  needs_mutants: true
-  # The command fails unless it detects every mutant.
-  command: chaos score -o json --budget 60s
-  tables:
-    - columns: [Mutants, Number]
-      rows:
-        Tested, and all detected: rows.length
+        Resource requests only: cases.case=plain.pods|pods_per_second
+        Affinity by zone and anti-affinity by host: cases.case=affinity.pods|pods_per_second
+        Spread over zones: cases.case=spread.pods|pods_per_second
+        Every pod preempts another: cases.case=preemption.pods|pods_per_second
+        The Deployments of a whole cluster: cases.case=load.pods|pods_per_second

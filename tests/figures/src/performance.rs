@@ -27,12 +27,6 @@ pub(crate) struct Args {
     /// The kube-apiserver to compare with, next to its kube-controller-manager and kube-scheduler
     #[arg(long, value_name = "FILE", value_parser = existing_path)]
     kube_apiserver: PathBuf,
-    /// Also run the long measurements
-    #[arg(long)]
-    long: bool,
-    /// The same commit, built with `--features mutants`. Without it, `chaos score` is left out
-    #[arg(long, value_name = "FILE", value_parser = existing_path, requires = "long")]
-    mutants: Option<PathBuf>,
 }
 
 #[derive(Default, Deserialize)]
@@ -42,24 +36,24 @@ struct Measurement {
     name: String,
     /// The arguments of `kontiki`.
     command: String,
+    /// Raises the timeout.
     long: bool,
-    needs_mutants: bool,
     /// The path of failure counts that the exit code does not reflect.
     must_be_zero: Option<String>,
     tables: Vec<Table>,
 }
 
 impl Measurement {
-    fn run(&self, binary: &Path, args: &Args, dir: &Path) -> Result<Value> {
+    fn run(&self, args: &Args, dir: &Path) -> Result<Value> {
         if self.command.starts_with("up ") {
-            return startup::measure(binary, &self.command);
+            return startup::measure(&args.binary, &self.command);
         }
         let words = self.command.split(' ').map(|word| match word {
             "$ETCD" => args.etcd.as_path(),
             "$KUBE_APISERVER" => args.kube_apiserver.as_path(),
             _ => Path::new(word),
         });
-        let mut command = command(binary, if self.long { "4h" } else { "15m" });
+        let mut command = command(&args.binary, if self.long { "4h" } else { "15m" });
         let result = serde_json::from_str(&output(command.args(words).current_dir(dir))?)?;
         if let Some(path) = &self.must_be_zero {
             let counts = select(&result, path)?;
@@ -75,24 +69,11 @@ impl Measurement {
         self.command.split_once("--chart ")?.1.split(' ').next()
     }
 
-    /// Measures if that is wanted and has not been done, and returns the text of the region.
+    /// Measures unless an earlier run has the result, and returns the text of the region.
     fn region(&self, args: &Args, results: &Results) -> Result<String> {
         let Self { name, command, .. } = self;
-        let binary = if self.needs_mutants {
-            args.mutants.as_ref()
-        } else {
-            Some(&args.binary)
-        };
-        let result = match binary.filter(|_| args.long || !self.long) {
-            Some(binary) => {
-                Some(results.load_or_run(name, command, || self.run(binary, args, &results.dir))?)
-            }
-            None => results.load(name, command)?,
-        };
+        let result = results.load_or_run(name, command, || self.run(args, &results.dir))?;
         let mut text = format!("```console\n$ kontiki {command}\n```\n");
-        let Some(result) = result else {
-            return Ok(text + "\nThis has not been measured for this commit.\n");
-        };
         for table in &self.tables {
             text += &format!("\n{}", table.render(&result)?);
         }
@@ -113,13 +94,6 @@ pub(crate) fn run(args: &Args, root: &Path) -> Result<()> {
         "a {} build is not optimized: measure the binary of `make dist`",
         build.profile
     );
-    if let Some(mutants) = &args.mutants {
-        let commit = Build::read(mutants, None)?.commit;
-        ensure!(
-            commit == build.commit,
-            "--mutants is from another commit, {commit}"
-        );
-    }
     let etcd = version(&args.etcd)?;
     let kubernetes = version(&args.kube_apiserver)?;
     let rivals = format!("- Compared with: etcd {etcd} and Kubernetes {kubernetes}\n");
@@ -177,37 +151,29 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let publish = |commit: &str, profile: &str, long, bench: &str| {
+        let publish = |commit: &str, profile: &str, bench: &str| {
             let version = serde_json::json!({"client": {"commit": commit, "profile": profile}});
             let script = format!("[ $1 = version ] && exec echo '{version}'; {bench}");
             let args = Args {
                 binary: fake(root, "kontiki", &script),
                 etcd: fake(root, "etcd", "echo etcd Version: 3.6.0"),
                 kube_apiserver: fake(root, "apiserver", "echo Kubernetes v1.34.3"),
-                long,
-                mutants: None,
             };
             run(&args, root).and_then(|()| read(&root.join(PAGE)))
         };
         let bench = r#"echo '{"puts": [6, 4], "refused": 0}'"#;
-        assert!(publish("aa", "quick", true, bench).is_err());
-        assert!(publish("unknown", "dist", true, bench).is_err());
-        assert!(publish("aa", "dist", true, &format!("{bench}; false")).is_err());
-        assert!(publish("aa", "dist", true, &bench.replace('0', "1")).is_err());
+        assert!(publish("aa", "quick", bench).is_err());
+        assert!(publish("unknown", "dist", bench).is_err());
+        assert!(publish("aa", "dist", &format!("{bench}; false")).is_err());
+        assert!(publish("aa", "dist", &bench.replace('0', "1")).is_err());
         assert_eq!(read(&root.join(PAGE)).unwrap(), page);
 
-        let first = publish("aa", "dist", true, bench).unwrap();
+        let first = publish("aa", "dist", bench).unwrap();
         assert!(first.contains("| Puts | 6 | 4 | 1.5 |"));
         assert!(first.contains("etcd 3.6.0 and Kubernetes 1.34.3"));
         for (commit, profile) in [("bb", "dist"), ("aa", "release")] {
-            assert!(
-                !publish(commit, profile, false, bench)
-                    .unwrap()
-                    .contains("Puts")
-            );
+            assert!(publish(commit, profile, "false").is_err());
         }
-        for long in [false, true] {
-            assert_eq!(publish("aa", "dist", long, "false").unwrap(), first);
-        }
+        assert_eq!(publish("aa", "dist", "false").unwrap(), first);
     }
 }

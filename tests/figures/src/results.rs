@@ -61,7 +61,7 @@ impl Results {
     }
 
     /// Returns the result of an earlier run, if it had the same command and the same conditions.
-    pub(crate) fn load(&self, name: &str, command: &str) -> Result<Option<Value>> {
+    fn load(&self, name: &str, command: &str) -> Result<Option<Value>> {
         let path = self.dir.join(format!("{name}.json"));
         if !path.exists() {
             return Ok(None);
