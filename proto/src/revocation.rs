@@ -22,8 +22,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Returns the ID of a public key: the SHA-256 hash of its DER `SubjectPublicKeyInfo`, in hex.
 pub fn key_id(public_key_info: &[u8]) -> String {
-    let hash = ring::digest::digest(&ring::digest::SHA256, public_key_info);
-    hash.as_ref().iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, public_key_info))
 }
 
 /// Returns the [`key_id`] of the first certificate in a client's chain.

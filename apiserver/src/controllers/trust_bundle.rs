@@ -72,8 +72,7 @@ async fn reconcile(ctx: &ControllerContext) -> Result<()> {
 /// Returns a name that depends on the content, as in Kubernetes.
 fn bundle_name(anchors: &str) -> String {
     let hash = digest(&SHA256, anchors.as_bytes());
-    let hex = hash.as_ref()[..12].iter().map(|byte| format!("{byte:02x}"));
-    std::iter::once(NAME_PREFIX.to_owned()).chain(hex).collect()
+    format!("{NAME_PREFIX}{}", hex::encode(&hash.as_ref()[..12]))
 }
 
 /// Returns the PEM in `kube-root-ca.crt`, which is empty until that has been published.

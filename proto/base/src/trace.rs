@@ -129,9 +129,10 @@ impl TraceContext {
     /// Encodes the context as a `traceparent` value.
     pub fn to_text(self) -> [u8; Self::TEXT] {
         let mut text = *b"00-00000000000000000000000000000000-0000000000000000-00";
-        encode_hex(&mut text[3..35], &self.trace_id);
-        encode_hex(&mut text[36..52], &self.span_id);
-        encode_hex(&mut text[53..], &[self.flags]);
+        hex::encode_to_slice(self.trace_id, &mut text[3..35])
+            .and_then(|()| hex::encode_to_slice(self.span_id, &mut text[36..52]))
+            .and_then(|()| hex::encode_to_slice([self.flags], &mut text[53..]))
+            .expect("each field has two digits for each byte");
         text
     }
 
@@ -170,30 +171,9 @@ impl fmt::Debug for TraceContext {
 
 /// Decodes exactly two hexadecimal digits per byte. W3C Trace Context allows only lowercase digits.
 fn decode_hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
-    let digit = |b: u8| match b {
-        b'0'..=b'9' => Some(b - b'0'),
-        b'a'..=b'f' => Some(b - b'a' + 10),
-        _ => None,
-    };
-    let (pairs, []) = text.as_chunks::<2>() else {
-        return None;
-    };
     let mut bytes = [0; N];
-    if pairs.len() != N {
-        return None;
-    }
-    for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
-        *byte = digit(*high)? << 4 | digit(*low)?;
-    }
-    Some(bytes)
-}
-
-fn encode_hex(text: &mut [u8], bytes: &[u8]) {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    for (pair, byte) in text.chunks_exact_mut(2).zip(bytes) {
-        pair[0] = DIGITS[usize::from(byte >> 4)];
-        pair[1] = DIGITS[usize::from(byte & 15)];
-    }
+    hex::decode_to_slice(text, &mut bytes).ok()?;
+    (!text.iter().any(u8::is_ascii_uppercase)).then_some(bytes)
 }
 
 #[cfg(test)]

@@ -97,8 +97,10 @@ fn digest(flag: &str, path: &Path) -> Result<String> {
     }
     document.sort_all_objects();
     let hash = Sha256::digest(document.to_string());
-    let hex = String::from_iter(hash.iter().take(6).map(|byte| format!("{byte:02x}")));
-    Ok(format!("a file with the digest {hex}"))
+    Ok(format!(
+        "a file with the digest {}",
+        hex::encode(&hash[..6])
+    ))
 }
 
 #[cfg(test)]

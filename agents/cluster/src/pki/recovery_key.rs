@@ -45,10 +45,8 @@ impl RecoveryKey {
 impl fmt::Display for RecoveryKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Secret(key) = &self.0;
-        let checksum = Sha256::digest(key);
-        f.write_str(PREFIX)?;
-        let mut bytes = key.iter().chain(&checksum[..2]);
-        bytes.try_for_each(|byte| write!(f, "{byte:02x}"))
+        let checksum = hex::encode(&Sha256::digest(key)[..2]);
+        write!(f, "{PREFIX}{}{checksum}", hex::encode(key))
     }
 }
 
@@ -62,10 +60,9 @@ impl FromStr for RecoveryKey {
         let word = text.split_whitespace().find(|w| w.starts_with(PREFIX));
         let word = word.with_context(|| format!("a recovery key starts with {PREFIX}"))?;
         let mut key = [0; 32];
-        for (byte, start) in key.iter_mut().zip((PREFIX.len()..).step_by(2)) {
-            let digits = word.get(start..start + 2).context(MISTYPED)?;
-            *byte = u8::from_str_radix(digits, 16).ok().context(MISTYPED)?;
-        }
+        let digits = word.get(PREFIX.len()..PREFIX.len() + 2 * key.len());
+        let decoded = digits.and_then(|digits| hex::decode_to_slice(digits, &mut key).ok());
+        decoded.context(MISTYPED)?;
         let key = Self(Secret(key));
         ensure!(key.to_string() == word, MISTYPED);
         Ok(key)

@@ -93,7 +93,7 @@ pub(crate) async fn sha256_of(path: &Path) -> Result<String> {
     let hash = hashed
         .await?
         .with_context(|| format!("cannot read {}", path.display()))?;
-    Ok(hash.as_ref().iter().map(|b| format!("{b:02x}")).collect())
+    Ok(hex::encode(hash))
 }
 
 #[cfg(test)]

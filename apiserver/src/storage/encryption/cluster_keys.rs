@@ -26,8 +26,7 @@ impl ClusterKeys {
     pub fn id(secret: &[u8]) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
         let tag = hmac::sign(&key, b"kontiki key fingerprint");
-        let bytes = tag.as_ref().iter().take(4);
-        bytes.map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&tag.as_ref()[..4])
     }
 
     /// Returns whether a stored value is encrypted with a cluster key.

@@ -114,7 +114,7 @@ impl Plan {
         let data_dir = std::path::absolute(data_dir)
             .map_err(|e| TestbedError::Plan(format!("{}: {e}", data_dir.display())))?;
         let hash = Sha256::digest(data_dir.as_os_str().as_encoded_bytes());
-        let prefix = format!("kt{:02x}{:02x}{:02x}", hash[0], hash[1], hash[2]);
+        let prefix = format!("kt{}", hex::encode(&hash[..3]));
         let uplink = format!("{prefix}-up");
         let third_octet = choose_third_octet(hash[3], &uplink, routes).ok_or_else(|| {
             TestbedError::Plan(format!(

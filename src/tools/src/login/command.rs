@@ -74,8 +74,7 @@ pub async fn run(args: LoginArgs) -> Result<()> {
         .canonicalize()
         .or_else(|_| std::path::absolute(&path))?;
     let mut config = read(&path)?;
-    let [a, b, c, ..] = token.pin.0;
-    let mut context = format!("kontiki.{a:02x}{b:02x}{c:02x}");
+    let mut context = format!("kontiki.{}", hex::encode(&token.pin.0[..3]));
     let grant = token.grant();
     // Each user has a key and a context of their own, next to those of an administrator.
     if let Some(grant) = &grant {

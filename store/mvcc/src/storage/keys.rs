@@ -658,7 +658,7 @@ mod tests {
             lease: LeaseId(-2),
         };
         let put = put_records(b"k\0", &meta, b"v");
-        let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
+        let hex = |bytes: &[u8]| hex::encode(bytes);
         assert_eq!(hex(&put.kv_key), "6b00ff0001fffffffffffffefdfffffffc");
         assert_eq!(
             hex(&put.kv),

@@ -126,18 +126,11 @@ fn push_charged(out: &mut String, text: &str, budget: &mut CostBudget) -> Result
 }
 
 fn format_scalar(verb: char, precision: usize, value: &Val<'_>) -> Option<String> {
-    let hex = |bytes: &[u8]| {
-        bytes
-            .iter()
-            .flat_map(|byte| [byte >> 4, byte & 15])
-            .filter_map(|d| char::from_digit(d.into(), 16))
-            .collect()
-    };
     Some(match (verb, value) {
         ('s', _) => convert::to_string(value)?,
         ('X', _) => format_scalar('x', precision, value)?.to_ascii_uppercase(),
-        ('x', Val::String(text)) => hex(text.as_bytes()),
-        ('x', Val::Bytes(bytes)) => hex(bytes),
+        ('x', Val::String(text)) => hex::encode(text.as_bytes()),
+        ('x', Val::Bytes(bytes)) => hex::encode(&**bytes),
         ('b', Val::Bool(b)) => u8::from(*b).to_string(),
         ('f' | 'e', Val::Double(number)) => format_double(verb, precision, *number)?,
         ('f' | 'e', Val::String(text)) if matches!(&**text, "NaN" | "Infinity" | "-Infinity") => {
