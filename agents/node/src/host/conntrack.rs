@@ -10,8 +10,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::proxy::{Protocol, ServiceAddr};
+use rtnetlink::packet_core::{DefaultNla, NlasIterator, Parseable as _};
 
-use super::netfilter::{Netfilter, attributes, find_attribute};
+use super::netfilter::{Netfilter, find_attribute};
 
 /// ctnetlink message types, including the subsystem ID in the high byte.
 const IPCTNL_MSG_CT_GET: u16 = 0x0101;
@@ -54,22 +55,27 @@ pub(crate) async fn delete_entries_of(family: IpFamily, addresses: &[IpAddr]) ->
 
 async fn delete_entries(family: IpFamily, is_stale: impl Fn(&[u8]) -> bool) -> io::Result<usize> {
     let socket = Netfilter::connect()?;
-    let mut stale: Vec<Vec<u8>> = Vec::new();
+    let mut stale: Vec<Result<Vec<DefaultNla>, _>> = Vec::new();
     let collect_stale = |entry: &[u8]| {
         if is_stale(entry) {
-            let key =
-                attributes(entry).filter(|(kind, ..)| matches!(*kind, CTA_TUPLE_ORIG | CTA_ID));
-            stale.push(key.flat_map(|(_, _, raw)| raw).copied().collect());
+            let key = NlasIterator::new(entry)
+                .flatten()
+                .filter(|attribute| matches!(attribute.kind(), CTA_TUPLE_ORIG | CTA_ID));
+            stale.push(key.map(|attribute| DefaultNla::parse(&attribute)).collect());
         }
     };
     socket
         .dump(IPCTNL_MSG_CT_GET, family, &[], collect_stale)
         .await?;
-    for entry_key in &stale {
+    let count = stale.len();
+    for entry_key in stale {
+        let entry_key = entry_key.map_err(io::Error::other)?;
         // The result is not checked: an entry that has expired in the meantime is gone anyway.
-        socket.send(IPCTNL_MSG_CT_DELETE, family, entry_key).await?;
+        socket
+            .send(IPCTNL_MSG_CT_DELETE, family, &entry_key)
+            .await?;
     }
-    Ok(stale.len())
+    Ok(count)
 }
 
 /// Parses the source (1) or the destination (2) of one direction of a flow.

@@ -1,5 +1,8 @@
 //! Requests to the kernel's netfilter subsystems over netlink. They are far cheaper than running
 //! `conntrack` or `nft`.
+//!
+//! `netlink-packet-netfilter` would decode every attribute of every conntrack entry and rule into
+//! nested vectors, where the callers read a few fields in place.
 
 use std::io;
 use std::time::Duration;
@@ -7,14 +10,12 @@ use std::time::Duration;
 use kontiki_base::env::Env;
 use kontiki_machinery::cidr::IpFamily;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use rtnetlink::packet_core::{
+    DefaultNla, Emitable as _, NLA_HEADER_SIZE, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR,
+    NetlinkBuffer, NlasIterator, parse_i32,
+};
 use tokio::net::UnixDatagram;
 
-/// Message types common to all netlink protocols.
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-/// Netlink request flags.
-const NLM_F_REQUEST: u16 = 0x1;
-const NLM_F_DUMP: u16 = 0x300;
 /// Size of the netlink message header.
 const NLMSG_HDRLEN: usize = 16;
 /// Size of the `nfgenmsg` (family, version and resource ID), which precedes the attributes.
@@ -48,7 +49,7 @@ impl Netfilter {
         &self,
         kind: u16,
         family: IpFamily,
-        attributes: &[u8],
+        attributes: &[DefaultNla],
     ) -> io::Result<()> {
         self.send_with_flags(kind, NLM_F_REQUEST, family, attributes)
             .await
@@ -59,7 +60,7 @@ impl Netfilter {
         &self,
         kind: u16,
         family: IpFamily,
-        attributes: &[u8],
+        attributes: &[DefaultNla],
         mut on_entry: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         self.send_with_flags(kind, NLM_F_REQUEST | NLM_F_DUMP, family, attributes)
@@ -69,13 +70,19 @@ impl Netfilter {
             reply.clear();
             self.0.recv_buf(&mut reply).await?;
             let mut rest = reply.as_slice();
-            while let Some((kind, message, remaining)) = split_message(rest) {
-                match kind {
+            while !rest.is_empty() {
+                let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
+                match message.message_type() {
                     NLMSG_DONE => return Ok(()),
-                    NLMSG_ERROR => return Err(parse_error(message)),
-                    _ => on_entry(message.get(NFGENMSG_LEN..).unwrap_or_default()),
+                    NLMSG_ERROR => {
+                        let code = parse_i32(message.payload().get(..4).unwrap_or_default());
+                        let errno = code.map_err(io::Error::other)?.saturating_neg();
+                        return Err(io::Error::from_raw_os_error(errno));
+                    }
+                    _ => on_entry(message.payload().get(NFGENMSG_LEN..).unwrap_or_default()),
                 }
-                rest = remaining;
+                let length = (message.length() as usize).next_multiple_of(4);
+                rest = rest.get(length..).unwrap_or_default();
             }
         }
     }
@@ -85,31 +92,29 @@ impl Netfilter {
         kind: u16,
         flags: u16,
         family: IpFamily,
-        attributes: &[u8],
+        attributes: &[DefaultNla],
     ) -> io::Result<()> {
-        let length = NLMSG_HDRLEN + NFGENMSG_LEN + attributes.len();
-        let family = match family {
+        let length = NLMSG_HDRLEN + NFGENMSG_LEN + attributes.buffer_len();
+        let mut message = vec![0; length];
+        // The sequence number and port ID are zero, because there is one request at a time.
+        let mut header = NetlinkBuffer::new(&mut message);
+        header.set_length(length.try_into().map_err(io::Error::other)?);
+        header.set_message_type(kind);
+        header.set_flags(flags);
+        message[NLMSG_HDRLEN] = match family {
             IpFamily::V4 => AddressFamily::Inet,
             IpFamily::V6 => AddressFamily::Inet6,
-        };
-        let mut message = Vec::with_capacity(length);
-        message.extend(
-            u32::try_from(length)
-                .map_err(io::Error::other)?
-                .to_ne_bytes(),
-        );
-        message.extend(kind.to_ne_bytes());
-        message.extend(flags.to_ne_bytes());
-        // The sequence number and port ID are zero, because there is one request at a time.
-        message.extend([0; 8]);
-        message.extend([family as u8, 0, 0, 0]);
-        message.extend(attributes);
+        } as u8;
+        attributes.emit(&mut message[NLMSG_HDRLEN + NFGENMSG_LEN..]);
         self.0.send(&message).await.map(drop)
     }
 
     async fn has_rules(&self, chain: Canary) -> io::Result<bool> {
-        let mut filter = string_attribute(NFTA_RULE_TABLE, chain.table)?;
-        filter.extend(string_attribute(NFTA_RULE_CHAIN, chain.chain)?);
+        let filter = [
+            (NFTA_RULE_TABLE, chain.table),
+            (NFTA_RULE_CHAIN, chain.chain),
+        ]
+        .map(|(kind, name)| DefaultNla::new(kind, format!("{name}\0").into_bytes()));
         let mut has_rules = false;
         self.dump(NFT_MSG_GETRULE, chain.family, &filter, |_| has_rules = true)
             .await?;
@@ -164,55 +169,11 @@ async fn poll_until_flushed(env: &dyn Env, canaries: &[Canary]) -> io::Result<Ca
     }
 }
 
-/// Encodes an attribute whose value is a string that ends with NUL.
-fn string_attribute(kind: u16, value: &str) -> io::Result<Vec<u8>> {
-    let length = 4 + value.len() + 1;
-    let mut bytes = Vec::from(
-        u16::try_from(length)
-            .map_err(io::Error::other)?
-            .to_ne_bytes(),
-    );
-    bytes.extend(kind.to_ne_bytes());
-    bytes.extend(value.as_bytes());
-    bytes.resize(length.next_multiple_of(4), 0);
-    Ok(bytes)
-}
-
-/// Splits off the first netlink message. Returns its type, its payload and the remaining bytes.
-fn split_message(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
-    let length = usize::try_from(u32::from_ne_bytes(*bytes.first_chunk()?)).ok()?;
-    let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
-    Some((
-        kind,
-        bytes.get(NLMSG_HDRLEN..length)?,
-        bytes.get(length.next_multiple_of(4)..).unwrap_or_default(),
-    ))
-}
-
-/// Converts the negative errno in an `NLMSG_ERROR` payload.
-fn parse_error(message: &[u8]) -> io::Error {
-    let code = message
-        .first_chunk()
-        .map_or(0, |code| i32::from_ne_bytes(*code));
-    io::Error::from_raw_os_error(code.saturating_neg())
-}
-
-/// Iterates over netlink attributes, yielding each one's type, value and raw bytes.
-pub(crate) fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8], &[u8])> {
-    let mut rest = bytes;
-    std::iter::from_fn(move || {
-        let length = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
-        let kind = u16::from_ne_bytes(*rest.get(2..)?.first_chunk()?);
-        let value = rest.get(4..length)?;
-        let (raw, remaining) = rest.split_at(length.next_multiple_of(4).min(rest.len()));
-        rest = remaining;
-        // The two highest bits of the type are encoding flags.
-        Some((kind & 0x3fff, value, raw))
-    })
-}
-
+/// Returns the value of the first attribute of a type.
 pub(crate) fn find_attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
-    attributes(bytes)
-        .find(|(kind, _, _)| *kind == wanted)
-        .map(|(_, value, _)| value)
+    let mut attributes = NlasIterator::new(bytes).flatten();
+    let found = attributes.find(|attribute| attribute.kind() == wanted)?;
+    found
+        .into_inner()
+        .get(NLA_HEADER_SIZE..found.length().into())
 }

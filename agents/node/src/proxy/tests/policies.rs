@@ -327,3 +327,32 @@ fn flows_of_the_previous_owner_of_an_address_are_deleted() {
     };
     assert_eq!([9, 2, 2].map(delete), [0, 1, 0]);
 }
+
+#[test]
+fn canary_sees_only_the_rules_of_its_own_chain() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    let table = "table ip t { chain empty { }; chain full { accept; }; }";
+    net.node.sh(&format!("echo '{table}' | nft -f -"));
+    let is_in_place = |(family, table, chain)| {
+        net.node.run(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
+            let canary = crate::host::netfilter::Canary {
+                family,
+                table,
+                chain,
+            };
+            runtime.unwrap().block_on(canary.is_in_place()).unwrap()
+        })
+    };
+    let chains = [
+        (IpFamily::V4, "t", "full"),
+        (IpFamily::V4, "t", "empty"),
+        (IpFamily::V4, "other", "full"),
+        (IpFamily::V6, "t", "full"),
+    ];
+    assert_eq!(chains.map(is_in_place), [true, false, false, false]);
+}
