@@ -126,11 +126,19 @@ pub(crate) fn parse_yaml(body: &[u8]) -> std::result::Result<Parsed, yaml::Error
 }
 
 /// Returns the messages for duplicate keys in a YAML body: one per key, or, with strict validation,
-/// a single error that lists them all.
-pub(crate) fn duplicate_yaml_key_messages(body: &[u8], validation: FieldValidation) -> Vec<String> {
+/// a single error that lists them all. `paths` name the keys if their lines cannot be found.
+pub(crate) fn duplicate_yaml_key_messages(
+    body: &[u8],
+    paths: &[String],
+    validation: FieldValidation,
+) -> Vec<String> {
     let mut lines = duplicate_keys::duplicate_key_lines(body);
     if lines.is_empty() {
-        lines.push("a key is set more than once in a map".into());
+        lines.extend(
+            paths
+                .iter()
+                .map(|path| format!("key {path:?} already set in map")),
+        );
     }
     if validation == FieldValidation::Strict {
         vec![format!("yaml: unmarshal errors:\n  {}", lines.join("\n  "))]
@@ -170,7 +178,7 @@ fn duplicate_key_messages(
 ) -> Vec<String> {
     match media {
         MediaType::Yaml if !parsed.duplicates.is_empty() => {
-            duplicate_yaml_key_messages(body, validation)
+            duplicate_yaml_key_messages(body, &parsed.duplicates, validation)
         }
         _ => parsed
             .duplicates

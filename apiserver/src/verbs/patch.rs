@@ -170,7 +170,11 @@ pub(crate) async fn build_apply_fn(
     let parsed = parse_within_memory(estimate::of_yaml(body), parse).await?;
     let applied = parsed.value;
     if !parsed.duplicates.is_empty() && options.validation != FieldValidation::Ignore {
-        let lines = crate::request::body::duplicate_yaml_key_messages(body, options.validation);
+        let lines = crate::request::body::duplicate_yaml_key_messages(
+            body,
+            &parsed.duplicates,
+            options.validation,
+        );
         if options.validation == FieldValidation::Strict {
             return Err(Status::bad_request(format!(
                 "error strict decoding YAML: error converting YAML to JSON: {}",

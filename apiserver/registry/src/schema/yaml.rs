@@ -21,11 +21,6 @@ pub enum Error {
     Parse(#[from] yaml_serde::Error),
 }
 
-/// Checks that the YAML library can parse `body` in bounded time and memory.
-pub fn check(body: &[u8]) -> Result<(), ScanError> {
-    scan(body).map(drop)
-}
-
 /// Parses one YAML document as Kubernetes does, with the scalars and merge keys of YAML 1.1.
 pub fn parse(body: &[u8]) -> Result<Parsed, Error> {
     // Most clients send JSON as the body of an apply, and the JSON parser is several times faster.
@@ -81,6 +76,10 @@ mod tests {
     use kontiki_base::limits;
 
     use super::*;
+
+    fn check(body: &[u8]) -> Result<(), ScanError> {
+        scan(body).map(drop)
+    }
 
     fn parse_error(body: &str) -> String {
         parse(body.as_bytes()).map(drop).unwrap_err().to_string()
@@ -201,6 +200,15 @@ mod tests {
                 &literal[..12]
             );
         }
+    }
+
+    /// The expected values are those of `sigs.k8s.io/yaml`. YAML 1.2 rejects or misreads each body.
+    #[test]
+    fn yaml_has_the_syntax_of_version_1_1() {
+        let value = |body: &str| parse(body.as_bytes()).unwrap().value;
+        assert_eq!(value("a: [cat, -]")["a"][1], "-");
+        assert_eq!(value("a: 'x'#comment")["a"], "x");
+        assert_eq!(value("a: |\n  x\u{2028}  y\n")["a"], "x\u{2028}y\n");
     }
 
     #[test]

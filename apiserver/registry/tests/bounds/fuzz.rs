@@ -4,12 +4,12 @@
 use std::sync::{Arc, LazyLock};
 
 use base64::Engine as _;
-use kontiki_base::limits;
 use kontiki_base::object::Gvk;
+use kontiki_base::{limits, yaml};
 use kontiki_registry::patch::{self, Operation};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
-use kontiki_registry::schema::{self, yaml};
+use kontiki_registry::schema;
 use kontiki_registry::selector::{FieldSelector, LabelSelector};
 use kontiki_registry::{json, protobuf};
 use kontiki_tree::{Value, json};
@@ -339,7 +339,7 @@ proptest! {
     ) {
         let depth = limits::MAX_BODY_DEPTH + 1;
         let body = format!("{before}{}{}{quote}", "[".repeat(depth), "]".repeat(depth));
-        let is_rejected = with_bounded_memory(0, || yaml::check(body.as_bytes())).is_err();
+        let is_rejected = with_bounded_memory(0, || yaml::scan(body.as_bytes())).is_err();
         match yaml_serde::from_str::<yaml_serde::Value>(&body) {
             Ok(_) => prop_assert!(!is_rejected),
             Err(error) => prop_assert!(

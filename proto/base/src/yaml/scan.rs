@@ -5,6 +5,9 @@
 //! indentation. This scanner therefore finds the same token boundaries as libyaml's. It does not
 //! report syntax errors: the parser stops at the first one, so it does not matter how the scanner
 //! interprets the rest.
+//!
+//! A strict YAML 1.2 parser, such as `granit-parser`, can replace neither this scanner nor libyaml.
+//! It rejects `[cat, -]` and `"x"#comment`, and misreads text with U+2028 as Go writes it.
 
 use std::ops::Range;
 
