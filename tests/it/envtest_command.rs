@@ -84,10 +84,10 @@ impl Running {
 
 /// Counts the processes whose command line names a file in `dir`.
 fn count_processes(dir: &TempDir) -> usize {
-    let entries = std::fs::read_dir("/proc").unwrap().flatten();
-    entries
-        .filter_map(|entry| std::fs::read_to_string(entry.path().join("cmdline")).ok())
-        .filter(|line| line.contains(dir.path().to_str().unwrap()))
+    let processes = procfs::process::all_processes().unwrap().flatten();
+    processes
+        .filter_map(|process| process.cmdline().ok())
+        .filter(|args| args.join(" ").contains(dir.path().to_str().unwrap()))
         .count()
 }
 

@@ -8,13 +8,11 @@ use kontiki_local::launch::cluster::{ServerAddresses, StaticCluster, server_flag
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_wait::blocking::eventually;
 use nix::sys::signal::Signal;
+use procfs::process::Process;
 
 fn has_handler(pid: u32, signal: Signal) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-    caught
-        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .is_some_and(|mask| mask & (1 << (signal as i32 - 1)) != 0)
+    let status = Process::new(pid.cast_signed()).and_then(|process| process.status());
+    status.is_ok_and(|status| status.sigcgt & (1 << (signal as i32 - 1)) != 0)
 }
 
 #[test]

@@ -5,6 +5,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
+use procfs::WithCurrentSystemInfo as _;
+use procfs::process::Process;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -32,44 +34,24 @@ type Labels<const N: usize> = [(&'static str, &'static str); N];
 /// Returns a registry with the current metrics of the whole process: its API requests, tasks, CPU
 /// time and memory. The kubelet's and the proxy's endpoints both start from it.
 pub(crate) async fn process_registry() -> Registry {
-    let (cpu, memory) = blocking::run(|| (cpu_seconds(), resident_bytes())).await;
+    let stat = blocking::run(|| Process::myself()?.stat()).await;
     let mut registry = Registry::default();
     kontiki_client::metrics::RequestMetrics::of_process().register(&mut registry);
     kontiki_client::metrics::register_task_count(&mut registry);
-    if let Some(seconds) = cpu {
+    if let Ok(stat) = stat {
+        let seconds = (stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64;
         registry.register(
             "process_cpu_seconds",
             "User and system CPU time of the agent in seconds",
             ConstCounter::new(seconds),
         );
-    }
-    if let Some(bytes) = memory {
         registry.register(
             "process_resident_memory_bytes",
             "Resident memory of the agent in bytes",
-            ConstGauge::new(bytes),
+            ConstGauge::new(stat.rss_bytes().get()),
         );
     }
     registry
-}
-
-fn cpu_seconds() -> Option<f64> {
-    /// `USER_HZ`, which is the same on all architectures that Kontiki supports.
-    const TICKS_PER_SECOND: f64 = 100.0;
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // `utime` and `stime` are the 12th and 13th fields after the command name.
-    let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
-    let ticks: Option<f64> = times.map(|ticks| ticks.parse::<f64>().ok()).sum();
-    Some(ticks? / TICKS_PER_SECOND)
-}
-
-fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let rss = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let rss_kib: u64 = rss.split_whitespace().next()?.parse().ok()?;
-    Some(rss_kib << 10)
 }
 
 pub(crate) struct Metrics {

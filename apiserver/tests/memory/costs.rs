@@ -12,6 +12,8 @@ use kontiki_mvcc::LocalKv;
 use kontiki_proto::memory::Budget;
 use kontiki_tree::json;
 use kontiki_wait::eventually;
+use procfs::FromRead as _;
+use procfs::process::Schedstat;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::client::{Client, Endpoint, LARGE_WINDOW, Request, Response, SMALL_WINDOW, failure};
@@ -62,14 +64,8 @@ impl std::fmt::Display for Cost {
 }
 
 fn thread_cpu_time() -> Duration {
-    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    Duration::from_nanos(
-        statistics
-            .split(' ')
-            .next()
-            .and_then(|time| time.parse().ok())
-            .unwrap_or(0),
-    )
+    let statistics = Schedstat::from_file("/proc/thread-self/schedstat");
+    Duration::from_nanos(statistics.map_or(0, |statistics| statistics.sum_exec_runtime))
 }
 
 struct Fixture {

@@ -14,6 +14,7 @@ use kontiki_proto::etcd::etcdserverpb::{StatusRequest, StatusResponse};
 use kontiki_tree::{Value, json};
 use kontiki_wait::eventually;
 use parking_lot::Mutex;
+use procfs::process::Process;
 use tokio::time::{Instant, timeout};
 
 use crate::client::{Client, Endpoint, LARGE_WINDOW, Request, SMALL_WINDOW, failure};
@@ -82,14 +83,12 @@ impl CappedServer {
 
     /// Returns its anonymous memory. Panics if it has died.
     fn memory_mib(&self) -> u64 {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
-        let (_, rest) = status.split_once("RssAnon:").expect("the server is alive");
-        rest.split_whitespace()
-            .next()
+        let process = Process::new(self.process.id().cast_signed()).unwrap();
+        process
+            .status()
             .unwrap()
-            .parse::<u64>()
-            .unwrap()
+            .rssanon
+            .expect("the server is alive")
             >> 10
     }
 }

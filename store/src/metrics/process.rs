@@ -1,22 +1,25 @@
 //! The standard Prometheus `process_*` metrics, read from `/proc`.
 
+use procfs::process::{LimitValue, Process};
+use procfs::{CurrentSI as _, KernelStats, WithCurrentSystemInfo as _};
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-/// Clock ticks per second in `/proc` (Linux's `USER_HZ`).
-const TICKS_PER_SECOND: f64 = 100.0;
-
 /// Appends the process metrics to `out`, omitting any that cannot be read.
 pub fn write_metrics(out: &mut String) {
-    let status = read_or_empty("/proc/self/status");
-    let resident = parse_status_bytes(&status, "VmRSS:");
-    let mapped = parse_status_bytes(&status, "VmSize:");
+    let stat = Process::myself().and_then(|process| process.stat()).ok();
+    let resident = stat.as_ref().map(|stat| stat.rss_bytes().get());
+    let mapped = stat.as_ref().map(|stat| stat.vsize);
     let open_fds = std::fs::read_dir("/proc/self/fd")
         .ok()
         .map(|fds| fds.count() as u64);
-    let max_fds = parse_max_fds(&read_or_empty("/proc/self/limits"));
+    let limits = Process::myself().and_then(|process| process.limits());
+    let max_fds = match limits.map(|limits| limits.max_open_files.soft_limit) {
+        Ok(LimitValue::Value(limit)) => Some(limit),
+        _ => None,
+    };
     let mut registry = Registry::default();
     for (name, help, value) in [
         (
@@ -50,84 +53,28 @@ pub fn write_metrics(out: &mut String) {
             registry.register(name, help, ConstGauge::new(value));
         }
     }
-    if let Some((cpu, start)) = parse_process_times(&read_or_empty("/proc/self/stat")) {
-        if let Some(boot) = parse_boot_time(&read_or_empty("/proc/stat")) {
+    if let Some(stat) = stat {
+        let seconds = |ticks: u64| ticks as f64 / procfs::ticks_per_second() as f64;
+        if let Ok(kernel) = KernelStats::current() {
             registry.register(
                 "process_start_time_seconds",
                 "Start time of the process since unix epoch in seconds",
-                ConstGauge::new(boot + start),
+                ConstGauge::new(kernel.btime as f64 + seconds(stat.starttime)),
             );
         }
         registry.register(
             "process_cpu_seconds",
             "Total user and system CPU time spent in seconds",
-            ConstCounter::new(cpu),
+            ConstCounter::new(seconds(stat.utime + stat.stime)),
         );
     }
     // Writing to a string does not fail.
     let _ = encode_registry(out, &registry);
 }
 
-fn read_or_empty(path: &str) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
-}
-
-fn parse_status_bytes(status: &str, field: &str) -> Option<u64> {
-    let rest = status.lines().find_map(|line| line.strip_prefix(field))?;
-    rest.split_whitespace()
-        .next()?
-        .parse::<u64>()
-        .ok()
-        .map(|kb| kb * 1024)
-}
-
-fn parse_max_fds(limits: &str) -> Option<u64> {
-    let rest = limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max open files"))?;
-    rest.split_whitespace().next()?.parse().ok()
-}
-
-/// Parses the CPU time and the start time since boot, both in seconds, from `/proc/self/stat`. The
-/// command name in that file may contain spaces and parentheses.
-fn parse_process_times(stat: &str) -> Option<(f64, f64)> {
-    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let ticks = |index: usize| fields.get(index)?.parse::<f64>().ok();
-    Some((
-        (ticks(11)? + ticks(12)?) / TICKS_PER_SECOND,
-        ticks(19)? / TICKS_PER_SECOND,
-    ))
-}
-
-fn parse_boot_time(stat: &str) -> Option<f64> {
-    stat.lines()
-        .find_map(|line| line.strip_prefix("btime "))?
-        .trim()
-        .parse()
-        .ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn proc_files_are_parsed() {
-        assert_eq!(
-            parse_status_bytes("Name:\tx\nVmRSS:\t  12 kB\n", "VmRSS:"),
-            Some(12_288)
-        );
-        assert_eq!(
-            parse_max_fds(
-                "Max open files            1024                 4096                 files\n"
-            ),
-            Some(1024)
-        );
-        let stat = "7 (a b) c) S 1 7 7 0 -1 4194560 1 0 0 0 150 50 0 0 20 0 1 0 900 1 1";
-        assert_eq!(parse_process_times(stat), Some((2.0, 9.0)));
-        assert_eq!(parse_process_times("nonsense"), None);
-        assert_eq!(parse_boot_time("cpu 1\nbtime 1000\n"), Some(1000.0));
-    }
 
     #[test]
     fn process_metrics_have_plausible_values() {

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use procfs::{CpuInfo, Current as _, Meminfo};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -49,10 +50,10 @@ impl Results {
         let dir = root.join("target/figures").join(commit);
         fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let cores = std::thread::available_parallelism()?;
+        let cpus = CpuInfo::current()?;
         // Linux names no model on arm64.
-        let model = proc_field("cpuinfo", "model name");
-        let model = model.unwrap_or_else(|_| std::env::consts::ARCH.into());
-        let memory = proc_megabytes("meminfo", "MemTotal")? / 1e3;
+        let model = cpus.model_name(0).unwrap_or(std::env::consts::ARCH);
+        let memory = Meminfo::current()?.mem_total as f64 / 1e9;
         let conditions = format!(
             "- Kontiki: commit `{commit:.8}`, `{profile}` build\n\
              - Machine: {cores} cores ({model}), {memory:.0} GB of memory\n{others}"
@@ -91,18 +92,4 @@ impl Results {
 
 pub(crate) fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
-}
-
-fn proc_field(file: &str, key: &str) -> Result<String> {
-    let text = read(&Path::new("/proc").join(file))?;
-    let field = text
-        .lines()
-        .find_map(|line| line.strip_prefix(key)?.split_once(':'));
-    let (_, value) = field.with_context(|| format!("/proc/{file} has no {key}"))?;
-    Ok(value.trim().to_owned())
-}
-
-pub(crate) fn proc_megabytes(file: &str, key: &str) -> Result<f64> {
-    let kibibytes: f64 = proc_field(file, key)?.trim_end_matches(" kB").parse()?;
-    Ok(kibibytes * 1024.0 / 1e6)
 }

@@ -4,10 +4,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use procfs::process::{Process, Status};
 use serde_json::{Value, json};
 
 use crate::process::Cluster;
-use crate::results::{proc_megabytes, read};
+use crate::results::read;
 use crate::table::select;
 
 const STARTS: usize = 3;
@@ -31,12 +32,13 @@ pub(crate) fn measure(binary: &Path, up: &str) -> Result<Value> {
 
 fn largest_memory(state: &Value, pids: &str) -> Result<Value> {
     let pids = select(state, pids)?;
-    let largest = |key| {
-        let mut sizes = pids
-            .iter()
-            .map(|pid| proc_megabytes(&format!("{pid}/status"), key));
-        let largest = sizes.try_fold(0.0, |largest, size| size.map(|size| size.max(largest)));
-        largest.context("a process of the cluster has exited")
+    let largest = |kibibytes: fn(Status) -> Option<u64>| {
+        let largest = pids.iter().try_fold(0, |largest: u64, pid| {
+            let process = Process::new(*pid as i32).ok()?;
+            Some(largest.max(kibibytes(process.status().ok()?)?))
+        });
+        let megabytes = largest.map(|kibibytes| kibibytes as f64 * 1024.0 / 1e6);
+        megabytes.context("a process of the cluster has exited")
     };
-    Ok(json!({"resident_mb": largest("VmRSS")?, "anonymous_mb": largest("RssAnon")?}))
+    Ok(json!({"resident_mb": largest(|s| s.vmrss)?, "anonymous_mb": largest(|s| s.rssanon)?}))
 }

@@ -9,8 +9,10 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
 use parking_lot::Mutex;
+use procfs::process::Process;
 
 use super::driver::{CgroupDriver, driver_path, pod_cgroup, pod_cgroup_by_uid};
+use crate::host::mountinfo;
 use crate::pod_spec::resources::{
     CPU_PERIOD_US, PodLimits, QosClass, huge_pages, page_size_name, pod_resources,
 };
@@ -256,12 +258,11 @@ impl CgroupManager<'_> {
 /// Returns the cgroup v2 settings for every container: an OOM kill terminates the whole container,
 /// and swap is disabled.
 pub(crate) fn unified_settings() -> Vec<(String, String)> {
-    let agent_cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let cgroups = Process::myself().and_then(|agent| agent.cgroups());
     // A host with cgroup v2 can have named v1 hierarchies too, each with a line of its own.
-    let path = agent_cgroup
-        .lines()
-        .find_map(|line| line.strip_prefix("0::/"));
-    supported_unified_settings(&Path::new("/sys/fs/cgroup").join(path.unwrap_or_default()))
+    let unified = cgroups.into_iter().flatten().find(|c| c.hierarchy == 0);
+    let path = unified.map(|cgroup| cgroup.pathname).unwrap_or_default();
+    supported_unified_settings(&Path::new("/sys/fs/cgroup").join(path.trim_start_matches('/')))
 }
 
 /// Returns the settings whose files exist in the nearest cgroup with a memory controller, from the
@@ -435,16 +436,10 @@ pub async fn remove_pod_cgroup(root: &str, driver: CgroupDriver, uid: &str, env:
 
 /// Returns the mount points of all cgroup hierarchies.
 fn cgroup_mounts() -> Vec<String> {
-    let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let is_cgroup = |line: &&str| {
-        line.split_once(" - ")
-            .is_some_and(|(_, tail)| tail.starts_with("cgroup"))
-    };
-    mountinfo
-        .lines()
-        .filter(is_cgroup)
-        .filter_map(|line| line.split(' ').nth(4))
-        .map(str::to_owned)
+    let mounts = mountinfo::read().unwrap_or_default().into_iter();
+    mounts
+        .filter(|mount| mount.fs_type.starts_with("cgroup"))
+        .map(|mount| mount.mount_point.display().to_string())
         .collect()
 }
 

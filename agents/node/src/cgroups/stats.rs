@@ -6,6 +6,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use procfs::FromRead as _;
+use procfs::net::{DeviceStatus, InterfaceDeviceStatus};
+
+use crate::host::meminfo::Meminfo;
 use crate::host::mountinfo;
 use crate::host::mountinfo::Mount;
 
@@ -59,11 +63,11 @@ fn read_number(path: &Path) -> Option<u64> {
     read_text(path)?.trim().parse().ok()
 }
 
-/// Returns the value of the line `NAME VALUE` or `NAME: VALUE kB`.
+/// Returns the value of the line `NAME VALUE`.
 fn parse_field(text: &str, name: &str) -> Option<u64> {
     let line = text
         .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix([' ', ':']))?;
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
@@ -117,9 +121,8 @@ impl CgroupMounts {
             )
         } else {
             // The root cgroup in v2 has no `memory.current`, so use the memory of the whole host.
-            let meminfo = read_text(Path::new("/proc/meminfo"))?;
-            let bytes =
-                |name: &str| parse_field(&meminfo, name).map(|kib| kib.saturating_mul(1_024));
+            let meminfo = Meminfo::read();
+            let bytes = |name| meminfo.bytes(name);
             (
                 bytes("MemTotal")?.saturating_sub(bytes("MemFree")?),
                 bytes("Inactive(file)"),
@@ -201,23 +204,23 @@ impl CgroupMounts {
         by_number.into_iter().map(with_name).collect()
     }
 
-    /// Returns the traffic counters of a container's network namespace.
+    /// Returns the traffic counters of a container's network namespace, without `lo`.
     pub(crate) fn network_stats(&self, pod_cgroup: &Path, id: &str) -> Vec<InterfaceStats> {
         let procs = self
             .container_cgroup_dir("cpu", pod_cgroup, id)
             .and_then(|(dir, _)| read_text(&dir.join("cgroup.procs")));
-        let pid = procs
-            .as_deref()
-            .and_then(|pids| pids.lines().next())
-            .unwrap_or_default()
-            .to_owned();
-        if pid.is_empty() {
-            Vec::new()
-        } else {
-            parse_net_dev(
-                &read_text(&Path::new("/proc").join(pid).join("net/dev")).unwrap_or_default(),
-            )
-        }
+        let table = procs.and_then(|pids| {
+            InterfaceDeviceStatus::from_file(format!("/proc/{}/net/dev", pids.lines().next()?)).ok()
+        });
+        let devices = table.into_iter().flat_map(|table| table.0.into_values());
+        let to_stats = |d: DeviceStatus| InterfaceStats {
+            device: d.name,
+            received: [d.recv_bytes, d.recv_packets, d.recv_errs, d.recv_drop],
+            sent: [d.sent_bytes, d.sent_packets, d.sent_errs, d.sent_drop],
+        };
+        let mut stats = Vec::from_iter(devices.filter(|d| d.name != "lo").map(to_stats));
+        stats.sort_by(|a, b| a.device.cmp(&b.device));
+        stats
     }
 }
 
@@ -256,30 +259,6 @@ fn parse_blkio(operations: &str, bytes: &str) -> BTreeMap<String, DiskIo> {
         Some((device.to_owned(), io))
     };
     devices.filter_map(parse_device).collect()
-}
-
-/// Parses `/proc/net/dev`, omitting `lo`. After two header lines, each line has `DEVICE:` and eight
-/// counters for each direction.
-fn parse_net_dev(table: &str) -> Vec<InterfaceStats> {
-    let parse_line = |line: &str| {
-        let (device, numbers) = line.split_once(':')?;
-        let numbers: Vec<u64> = numbers
-            .split_whitespace()
-            .map_while(|token| token.parse().ok())
-            .collect();
-        let counters_at = |offset: usize| numbers.get(offset..offset + 4)?.try_into().ok();
-        Some(InterfaceStats {
-            device: device.trim().to_owned(),
-            received: counters_at(0)?,
-            sent: counters_at(8)?,
-        })
-    };
-    table
-        .lines()
-        .skip(2)
-        .filter_map(parse_line)
-        .filter(|stats| stats.device != "lo")
-        .collect()
 }
 
 #[cfg(test)]
@@ -384,21 +363,6 @@ mod tests {
                 "8:0 Read 100\n8:0 Write 200\n"
             ),
             expected
-        );
-    }
-
-    #[test]
-    fn net_dev_is_parsed_per_interface() {
-        let table = "Inter-|   Receive  |  Transmit\n face |bytes packets|bytes\n    lo: 1 1 0 0 \
-            0 0 0 0 1 1 0 0 0 0 0 0\n\
-            eth0:100 2 3 4 0 0 0 0 200 5 6 7 0 0 0 0\n";
-        assert_eq!(
-            parse_net_dev(table),
-            [InterfaceStats {
-                device: "eth0".into(),
-                received: [100, 2, 3, 4],
-                sent: [200, 5, 6, 7]
-            }]
         );
     }
 }

@@ -7,8 +7,11 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_model::meta;
+use procfs::sys::kernel::{pid_max, threads_max};
+use procfs::{Current as _, LoadAverage};
 
 use super::policy::Signal;
+use crate::host::meminfo::Meminfo;
 use crate::host::paths::{HOSTS_FILE, RootDir, pod_dir};
 use crate::logs::log_directory;
 use crate::pod_spec::spec;
@@ -49,35 +52,19 @@ fn saturating_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// Parses `/proc/meminfo`. `MemAvailable` includes reclaimable page cache, so a pod is not evicted
-/// for reading many files. It excludes huge pages, even unused ones.
-fn parse_meminfo(meminfo: &str) -> Option<SignalObservation> {
-    let kib = |name| {
-        meminfo
-            .lines()
-            .find_map(|line| line.strip_prefix(name))?
-            .split_whitespace()
-            .next()?
-            .parse::<i64>()
-            .ok()
-    };
+/// `MemAvailable` includes reclaimable page cache, so a pod is not evicted for reading many files.
+/// It excludes huge pages, even unused ones.
+fn observe_memory(meminfo: &Meminfo) -> Option<SignalObservation> {
     Some(SignalObservation {
-        available: kib("MemAvailable:")? << 10,
-        capacity: kib("MemTotal:")? << 10,
+        available: saturating_i64(meminfo.bytes("MemAvailable")?),
+        capacity: saturating_i64(meminfo.bytes("MemTotal")?),
     })
 }
 
 fn observe_pids() -> Option<SignalObservation> {
-    let limit = |name| {
-        std::fs::read_to_string(format!("/proc/sys/kernel/{name}"))
-            .ok()?
-            .trim()
-            .parse::<i64>()
-            .ok()
-    };
-    let capacity = limit("pid_max")?.min(limit("threads-max")?);
-    let load = std::fs::read_to_string("/proc/loadavg").ok()?;
-    let threads: i64 = load.split_once('/')?.1.split(' ').next()?.parse().ok()?;
+    let capacity = i64::from(pid_max().ok()?).min(threads_max().ok()?.into());
+    // `max` is the number of threads that exist.
+    let threads = i64::from(LoadAverage::current().ok()?.max);
     Some(SignalObservation {
         available: capacity - threads,
         capacity,
@@ -92,7 +79,7 @@ pub(crate) fn observe_signals(
     pods_memory_available: Option<i64>,
 ) -> SignalObservations {
     let mut observations = SignalObservations::new();
-    let host_memory = parse_meminfo(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default());
+    let host_memory = observe_memory(&Meminfo::read());
     observations.extend(host_memory.map(|observation| {
         (
             Signal::MemoryAvailable,
@@ -279,6 +266,7 @@ mod tests {
     fn unused_huge_pages_are_not_available_memory() {
         let meminfo = "MemTotal: 8192 kB\nMemAvailable: 1024 kB\n\
             HugePages_Total: 3\nHugePages_Free: 3\nHugetlb: 6144 kB\n";
-        assert_eq!(parse_meminfo(meminfo).unwrap().available, 1 << 20);
+        let memory = observe_memory(&Meminfo(meminfo.into()));
+        assert_eq!(memory.unwrap().available, 1 << 20);
     }
 }

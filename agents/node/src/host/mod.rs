@@ -10,6 +10,7 @@
 //! - [`netlink`]: network devices, addresses, routes and neighbors
 //! - `netfilter`: requests to conntrack and nftables over netlink
 //! - `sysctl`: IP forwarding, and filtering on bridges
+//! - [`meminfo`]: the host's memory counters
 //! - [`mountinfo`], [`resolv_conf`]: the mount table and the resolver configuration
 //! - [`paths`]: the root directory and the data directory
 //! - `permissions`: keeps the host's other users out of those directories
@@ -26,6 +27,7 @@ pub(crate) mod conntrack;
 pub mod floating;
 pub(crate) mod iptables;
 pub(crate) mod logind;
+pub mod meminfo;
 pub mod mountinfo;
 pub(crate) mod netfilter;
 pub mod netlink;

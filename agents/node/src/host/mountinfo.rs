@@ -1,4 +1,6 @@
 //! Parses the kernel's mount table, `/proc/thread-self/mountinfo`.
+//!
+//! `procfs` does not decode escapes in paths, and fails on the whole table if one path is not UTF-8.
 
 use std::ffi::OsString;
 use std::io;

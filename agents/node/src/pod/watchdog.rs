@@ -15,6 +15,8 @@ use kontiki_base::env::Env;
 use kontiki_model::failover::MAX_LEASE_DURATION;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use procfs::process::all_processes;
+use procfs::{Current as _, Uptime};
 
 /// Interval between checks of the deadlines.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -26,13 +28,8 @@ const LOCK_FILE: &str = "watchdog.lock";
 
 /// Returns the time since boot. It is the same for all processes and includes time in suspend.
 fn uptime() -> io::Result<Duration> {
-    let seconds = fs::read_to_string("/proc/uptime")?
-        .split(' ')
-        .next()
-        .and_then(|seconds| seconds.parse().ok());
-    seconds
-        .and_then(|s| Duration::try_from_secs_f64(s).ok())
-        .ok_or_else(|| io::Error::other("cannot parse /proc/uptime"))
+    let uptime = Uptime::current().map_err(io::Error::other)?;
+    Ok(uptime.uptime_duration())
 }
 
 /// Takes the watchdog lock. Returns `None` if another process holds it.
@@ -131,27 +128,24 @@ fn kill_pods(uids: &[String]) {
     if uids.is_empty() {
         return;
     }
-    for pid in fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-    {
-        let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        if uids.iter().any(|uid| is_in_pod_cgroup(&cgroups, uid)) {
+    for process in all_processes().into_iter().flatten().flatten() {
+        let mut cgroups = process.cgroups().into_iter().flatten();
+        if cgroups.any(|cgroup| {
+            uids.iter()
+                .any(|uid| is_in_pod_cgroup(&cgroup.pathname, uid))
+        }) {
             // The process may have exited already. Children that it has just forked are found in
             // the next round.
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            let _ = kill(Pid::from_raw(process.pid), Signal::SIGKILL);
         }
     }
 }
 
-/// Returns whether the contents of `/proc/PID/cgroup` place a process in the pod, with either
-/// cgroup driver.
-fn is_in_pod_cgroup(cgroups: &str, uid: &str) -> bool {
+/// Returns whether a cgroup belongs to the pod, with either cgroup driver.
+fn is_in_pod_cgroup(path: &str, uid: &str) -> bool {
     let cgroupfs_name = format!("pod{uid}");
     let slice_suffix = format!("-pod{}.slice", uid.replace('-', "_"));
-    cgroups
-        .split(['/', ':', '\n'])
+    path.split(['/', ':'])
         .any(|part| part == cgroupfs_name || part.ends_with(&slice_suffix))
 }
 
@@ -186,12 +180,12 @@ mod tests {
             serde_json::from_str(r#"{"metadata": {"uid": "1-23"}, "spec": {"containers": []}}"#)
                 .unwrap();
         for driver in [CgroupDriver::Cgroupfs, CgroupDriver::Systemd] {
-            let cgroups = format!("0::{}/container\n", pod_cgroup("/kubepods", driver, &pod));
+            let path = format!("{}/container", pod_cgroup("/kubepods", driver, &pod));
             assert!(
-                is_in_pod_cgroup(&cgroups, "1-23")
-                    && !is_in_pod_cgroup(&cgroups, "1-2")
-                    && !is_in_pod_cgroup(&cgroups, "s"),
-                "{cgroups}"
+                is_in_pod_cgroup(&path, "1-23")
+                    && !is_in_pod_cgroup(&path, "1-2")
+                    && !is_in_pod_cgroup(&path, "s"),
+                "{path}"
             );
         }
     }

@@ -7,6 +7,9 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use kontiki_model::proxy::{Protocol, ServiceAddr};
+use procfs::FromReadSI as _;
+use procfs::net::TcpNetEntries;
+use procfs::process::{FDTarget, all_processes};
 
 /// Socket states in `/proc/net`: a listening TCP socket, and an unconnected UDP socket.
 const TCP_LISTEN: &str = "0A";
@@ -37,46 +40,31 @@ pub(super) fn list_listeners() -> io::Result<Listeners> {
             Err(e) if e.kind() == io::ErrorKind::NotFound && table.ends_with('6') => continue,
             file => file?,
         };
+        // `procfs` skips the first line.
+        let mut listening = String::from("\n");
         for line in BufReader::new(file).lines().skip(1) {
             let line = line?;
-            let columns: Vec<&str> = line.split_whitespace().collect();
-            match (protocol, columns.get(3).copied()) {
+            match (protocol, line.split_whitespace().nth(3)) {
                 (Protocol::Tcp, Some(TCP_LISTEN)) | (Protocol::Udp, Some(UDP_UNCONNECTED)) => {
-                    sockets.extend(parse_socket_row(&columns, protocol))
+                    listening.extend([&line, "\n"])
                 }
                 // The kernel lists listening sockets first, and a busy host has very many others.
                 (Protocol::Tcp, _) => break,
                 _ => {}
             }
         }
+        // The tables of UDP have the same columns.
+        let entries = TcpNetEntries::from_read(listening.as_bytes(), procfs::current_system_info());
+        for entry in entries.map_err(io::Error::other)?.0 {
+            let addr = ServiceAddr {
+                address: entry.local_address.ip().to_canonical(),
+                protocol,
+                port: entry.local_address.port(),
+            };
+            sockets.insert(entry.inode, addr);
+        }
     }
     Ok(sockets)
-}
-
-/// Parses the inode and local address of one `/proc/net` row. The address is printed as 32-bit
-/// words in host byte order.
-fn parse_socket_row(columns: &[&str], protocol: Protocol) -> Option<(u64, ServiceAddr)> {
-    let (hex, port) = columns.get(1)?.split_once(':')?;
-    let mut bytes = Vec::new();
-    for start in (0..hex.len()).step_by(8) {
-        bytes.extend(
-            u32::from_str_radix(hex.get(start..start + 8)?, 16)
-                .ok()?
-                .to_ne_bytes(),
-        );
-    }
-    let address = match <[u8; 16]>::try_from(bytes.as_slice()) {
-        Ok(octets) => IpAddr::from(octets).to_canonical(),
-        Err(_) => IpAddr::from(<[u8; 4]>::try_from(bytes.as_slice()).ok()?),
-    };
-    Some((
-        columns.get(9)?.parse().ok()?,
-        ServiceAddr {
-            address,
-            protocol,
-            port: u16::from_str_radix(port, 16).ok()?,
-        },
-    ))
 }
 
 /// Returns the listeners that belong to Kontiki processes other than the PID `except`.
@@ -85,36 +73,18 @@ pub(super) fn kontiki_listeners(
     except: Option<u32>,
 ) -> io::Result<BTreeSet<ServiceAddr>> {
     let mut found = BTreeSet::new();
-    for entry in std::fs::read_dir("/proc")? {
-        let entry = entry?;
-        let Some(pid) = entry
-            .file_name()
-            .to_str()
-            .and_then(|name| name.parse::<u32>().ok())
-        else {
-            continue;
-        };
-        // A process can exit, and a descriptor can be closed, at any point: then it holds no port.
-        let is_kontiki = std::fs::read(entry.path().join("comm"))
+    // A process can exit, and a descriptor can be closed, at any point: then it holds no port.
+    for process in all_processes().map_err(io::Error::other)?.flatten() {
+        // Unlike `stat`, this file takes no lock that a stuck process may hold.
+        let is_kontiki = std::fs::read(format!("/proc/{}/comm", process.pid))
             .is_ok_and(|name| name.starts_with(PROCESS_NAME.as_bytes()));
-        if !is_kontiki || Some(pid) == except {
+        if !is_kontiki || Some(process.pid.cast_unsigned()) == except {
             continue;
         }
-        for descriptor in std::fs::read_dir(entry.path().join("fd"))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let Ok(target) = std::fs::read_link(descriptor.path()) else {
-                continue;
-            };
-            let inode = target.to_str().and_then(|text| {
-                text.strip_prefix("socket:[")?
-                    .strip_suffix(']')?
-                    .parse::<u64>()
-                    .ok()
-            });
-            found.extend(inode.and_then(|inode| listeners.get(&inode)));
+        for descriptor in process.fd().into_iter().flatten().flatten() {
+            if let FDTarget::Socket(inode) = descriptor.target {
+                found.extend(listeners.get(&inode));
+            }
         }
     }
     Ok(found)
@@ -161,20 +131,6 @@ mod tests {
 
     #[test]
     fn dual_stack_listener_covers_every_ipv4_address() {
-        let row = format!("0: {}:094C {0}:0000 0A 0:0 0:0 0 0 0 4711", "0".repeat(32));
-        let wildcard = IpAddr::from([0_u8; 16]);
-        assert!(covers(wildcard, [192, 0, 2, 1].into()));
-        let parsed = parse_socket_row(&row.split(' ').collect::<Vec<_>>(), Protocol::Tcp);
-        assert_eq!(
-            parsed,
-            Some((
-                4_711,
-                ServiceAddr {
-                    address: wildcard,
-                    protocol: Protocol::Tcp,
-                    port: 2_380
-                }
-            ))
-        );
+        assert!(covers([0_u8; 16].into(), [192, 0, 2, 1].into()));
     }
 }

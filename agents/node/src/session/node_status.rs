@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use crate::config::{NodeConfig, Registration};
 use crate::context::TunnelState;
 use crate::eviction::policy::{PressureCondition, Signal};
+use crate::host::meminfo::Meminfo;
 use crate::pod_spec::resources::{PodLimits, cpu_shares};
 use crate::runtime::{Readiness, RuntimeError, RuntimeFeatures, wire};
 use crate::time::to_time;
@@ -110,8 +111,8 @@ impl MachineInfo {
                     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
                 });
             machine.cpu_milli = i64::try_from(cpus).unwrap_or(1) * 1_000;
-            machine.memory_bytes =
-                parse_memory_total(&read_file("/proc/meminfo")).unwrap_or(1 << 30);
+            let total = Meminfo::read().bytes("MemTotal");
+            machine.memory_bytes = total.map_or(1 << 30, u64::cast_signed);
         }
         machine.pods = config.policy.max_pods.unwrap_or(machine.pods);
         // Reserve the hard eviction thresholds, so that pods within their requests cannot trigger
@@ -239,11 +240,6 @@ fn parse_os_image(release: &str) -> String {
         || "Linux".to_owned(),
         |name| name.trim_matches('"').to_owned(),
     )
-}
-
-fn parse_memory_total(meminfo: &str) -> Option<i64> {
-    let line = meminfo.lines().find_map(|l| l.strip_prefix("MemTotal:"))?;
-    Some(line.split_whitespace().next()?.parse::<i64>().ok()? * 1_024)
 }
 
 /// Time for which the node stays ready while the runtime does not respond, as in the kubelet. A
@@ -617,10 +613,6 @@ mod tests {
 
     #[test]
     fn host_files_are_parsed() {
-        assert_eq!(
-            parse_memory_total("MemFree: 1 kB\nMemTotal:       24576 kB\n"),
-            Some(24_576 * 1_024)
-        );
         assert_eq!(
             parse_os_image("NAME=\"x\"\nPRETTY_NAME=\"Debian 12\"\n"),
             "Debian 12"

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use procfs::process::Process;
 
 use crate::host::tool::{ToolError, with_path};
 
@@ -36,8 +37,7 @@ pub fn log_tail(log: &Path) -> String {
 
 /// Returns the state of a process in `/proc/PID/stat`: R, S, D, T (stopped) or Z (zombie).
 pub(crate) fn kernel_state(pid: i32) -> Option<char> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(')')?.1.trim_start().chars().next()
+    Some(Process::new(pid).ok()?.stat().ok()?.state)
 }
 
 /// A process that is not restarted. Dropping it sends SIGKILL and blocks until it has exited, so its

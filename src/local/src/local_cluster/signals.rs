@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use nix::sys::signal::Signal;
+use procfs::process::Process;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::down;
@@ -20,8 +21,9 @@ pub struct Signals {
 
 impl Signals {
     pub fn new(watched_pid: Option<i32>) -> Result<Self> {
-        let is_ignored =
-            ignores_hangup(&std::fs::read_to_string("/proc/self/status").unwrap_or_default());
+        let status = Process::myself().and_then(|process| process.status());
+        // SIGHUP is signal 1, the lowest bit.
+        let is_ignored = status.is_ok_and(|status| status.sigign & 1 == 1);
         let hangup = (!is_ignored)
             .then(|| signal(SignalKind::hangup()))
             .transpose();
@@ -54,40 +56,8 @@ impl Signals {
     }
 }
 
-/// Returns whether SIGHUP is ignored, as under `nohup`. `status` is the content of
-/// `/proc/PID/status`.
-fn ignores_hangup(status: &str) -> bool {
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // SIGHUP is signal 1, the lowest bit.
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .is_some_and(|mask| mask & 1 == 1)
-}
-
 async fn wait_for_process_exit(watched_pid: Option<i32>) {
     while watched_pid.is_none_or(down::is_running) {
         tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ignored_sighup_is_detected() {
-        let status = |mask: &str| {
-            format!(
-                "Name:\tkontiki\nSigBlk:\t0000000000000001\nSigIgn:\t{mask}\n\
-                 SigCgt:\t0000000000000001\n"
-            )
-        };
-        for (mask, is_ignored) in [
-            ("0000000000000001", true),
-            ("0000000000001001", true),
-            ("0000000000001000", false),
-        ] {
-            assert_eq!(ignores_hangup(&status(mask)), is_ignored, "{mask}");
-        }
-        assert!(!ignores_hangup(""));
     }
 }

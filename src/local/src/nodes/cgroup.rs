@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kontiki_node::host::mountinfo;
+use procfs::process::Process;
 
 use super::exec::{TestbedError, with_path};
 use super::plan::NodePlan;
@@ -53,13 +54,12 @@ pub(super) fn create(node: &NodePlan) -> Result<PathBuf, TestbedError> {
 /// Returns whether a process is in the node's system cgroup. A PID from a file may since have been
 /// reused by an unrelated process.
 pub(super) fn contains_pid(node: &NodePlan, pid: u32) -> bool {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    let cgroups = Process::new(pid.cast_signed()).and_then(|process| process.cgroups());
     let expected = format!("/{}/sys", node.cgroup);
-    text.lines().any(|line| {
-        line.splitn(3, ':')
-            .nth(2)
-            .is_some_and(|path| path == expected)
-    })
+    cgroups
+        .into_iter()
+        .flatten()
+        .any(|cgroup| cgroup.pathname == expected)
 }
 
 /// Freezes or thaws all processes of the node.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
+use procfs::{FromRead as _, ProcessCGroup, ProcessCGroups};
 
 use crate::faults::order::Process;
 use crate::host::mountinfo::{self, Mount};
@@ -18,37 +19,39 @@ pub(super) struct Cgroup {
     pub(super) leaf: PathBuf,
 }
 
-/// Returns the cgroups in the text of `/proc/PID/cgroup` that are named after the container `id`.
-fn parse(text: &str, id: &str, mounts: &[Mount]) -> Vec<Cgroup> {
-    let parse_line = |line: &str| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+/// Returns the directories of those `cgroups` that are named after the container `id`.
+fn locate(cgroups: ProcessCGroups, id: &str, mounts: &[Mount]) -> Vec<Cgroup> {
+    let locate_one = |cgroup: ProcessCGroup| {
         let mount = mounts
             .iter()
-            .find(|mount| match controllers.split(',').next() {
-                Some("") => mount.fs_type == "cgroup2",
-                first => {
-                    mount.fs_type == "cgroup" && mount.options.split(',').any(|o| Some(o) == first)
+            .find(|mount| match cgroup.controllers.first() {
+                None => mount.fs_type == "cgroup2",
+                Some(first) => {
+                    mount.fs_type == "cgroup" && mount.options.split(',').any(|o| o == first)
                 }
             })?;
-        let leaf = mount.mount_point.join(path.trim_start_matches('/'));
+        let leaf = mount
+            .mount_point
+            .join(cgroup.pathname.trim_start_matches('/'));
         let is_top = |dir: &&std::path::Path| {
             dir.file_name()
                 .is_some_and(|name| name.to_string_lossy().contains(id))
         };
         let top = leaf.ancestors().filter(is_top).last()?.to_owned();
         Some(Cgroup {
-            controllers: controllers.to_owned(),
+            controllers: cgroup.controllers.join(","),
             top,
             leaf,
         })
     };
-    text.lines().filter_map(parse_line).collect()
+    cgroups.into_iter().filter_map(locate_one).collect()
 }
 
 pub(super) fn of(process: &Process) -> Result<Vec<Cgroup>> {
     let path = format!("/proc/{}/cgroup", process.pid);
-    let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    Ok(parse(&text, &process.id, &mountinfo::read()?))
+    let cgroups =
+        ProcessCGroups::from_file(&path).with_context(|| format!("cannot read {path}"))?;
+    Ok(locate(cgroups, &process.id, &mountinfo::read()?))
 }
 
 /// Checks that the process belongs to its container. Its ID may have been reused, or be that of a
@@ -92,7 +95,8 @@ mod tests {
               3 0 0:3 / /cg/unified rw - cgroup2 cgroup2 rw",
         );
         let text = "2:pids:/\n1:cpu,cpuacct:/pods/abc\n0::/pods.slice/cri-abc.scope/init";
-        let found = parse(text, "abc", &mounts);
+        let cgroups = ProcessCGroups::from_read(text.as_bytes()).unwrap();
+        let found = locate(cgroups, "abc", &mounts);
         let tops: Vec<_> = found
             .iter()
             .map(|cgroup| cgroup.top.to_str().unwrap())
