@@ -41,7 +41,7 @@ fn runnable_commands(parent: &Command) -> Vec<(String, &Command)> {
     found
 }
 
-fn accepts(arg: &Arg, value: &str) -> bool {
+pub(super) fn accepts(arg: &Arg, value: &str) -> bool {
     let alone = Arg::new("value").value_parser(arg.get_value_parser().clone());
     Command::new("test")
         .arg(alone)
