@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::Code;
+use kontiki_base::backoff::{Backoff, jittered};
 use kontiki_base::env::Env;
-use kontiki_client::api::{Client, jittered};
+use kontiki_client::api::Client;
 use kontiki_client::error::ApiError;
 use kontiki_client::feed::{self, Decoder};
 use kontiki_model::feed::topic::PODS;
@@ -17,18 +18,14 @@ use tokio::sync::watch;
 use tonic::Streaming;
 
 use super::feed_cache::FeedCache;
-use super::feed_fallback;
 
-const MIN_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
 /// The number of consecutive failures after which another server than the session's is tried.
 const ATTEMPTS_PER_SERVER: usize = 5;
 /// How long a stream stays at a server to which the node has no session.
 const OTHER_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Long, because the server may be sending the first update to thousands of other nodes.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a server without the `Feed` call is asked again.
-const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(crate) struct FeedClient {
     pub(crate) node: String,
@@ -45,24 +42,6 @@ impl FeedClient {
     /// Follows the feed once a component needs it. Never returns.
     pub(crate) async fn run(self) {
         self.cache.wait_for_subscriber().await;
-        loop {
-            self.follow_servers().await;
-            tracing::info!(
-                node = %self.node,
-                "the server has no node feed; watching the API until it is upgraded"
-            );
-            let policies = self.needs_policies;
-            let fallback =
-                feed_fallback::run(&self.client, &self.env, &self.node, &self.cache, policies);
-            tokio::select! {
-                () = Box::pin(fallback) => {}
-                () = self.wait_for_upgrade() => {}
-            }
-        }
-    }
-
-    /// Reconnects until a server turns out not to have the `Feed` call.
-    async fn follow_servers(&self) {
         let mut session_server = self.session_server.clone();
         let mut failures = 0;
         loop {
@@ -73,26 +52,23 @@ impl FeedClient {
             let attempt = async {
                 let error = self.follow(server, &mut made_progress).await;
                 self.cache.mark_disconnected();
-                if error.code != Code::Unimplemented {
-                    tracing::info!(node = %self.node, %error, "node feed ended; reconnecting");
-                    let doublings = if made_progress { 0 } else { failures.min(10) };
-                    let backoff = (MIN_BACKOFF * (1 << doublings)).min(MAX_BACKOFF);
-                    self.env
-                        .sleep(jittered(backoff, self.env.random_u64()))
-                        .await;
-                }
-                error.code
+                tracing::info!(node = %self.node, %error, "node feed ended; reconnecting");
+                let doublings = if made_progress { 0 } else { failures };
+                let backoff = BACKOFF.delay(u32::try_from(doublings).unwrap_or(u32::MAX));
+                self.env
+                    .sleep(jittered(backoff, self.env.random_u64()))
+                    .await;
             };
-            let failure = tokio::select! {
-                code = attempt => Some(code),
-                Ok(()) = session_server.changed() => None,
-                () = self.env.sleep(OTHER_SERVER_TIMEOUT), if !has_session => None,
+            let has_failed = tokio::select! {
+                () = attempt => true,
+                Ok(()) = session_server.changed() => false,
+                () = self.env.sleep(OTHER_SERVER_TIMEOUT), if !has_session => false,
             };
             self.cache.mark_disconnected();
-            failures = match failure {
-                Some(Code::Unimplemented) => return,
-                Some(_) if !made_progress => failures + 1,
-                _ => 0,
+            failures = if has_failed && !made_progress {
+                failures + 1
+            } else {
+                0
             };
         }
     }
@@ -136,18 +112,6 @@ impl FeedClient {
                 }
             }
             message = stream.message().await;
-        }
-    }
-
-    /// Completes when the session's server accepts the `Feed` call.
-    async fn wait_for_upgrade(&self) {
-        loop {
-            self.env.sleep(UPGRADE_CHECK_INTERVAL).await;
-            let server = self.session_server.borrow().unwrap_or(0);
-            match self.open(server).await {
-                Ok(_) => return,
-                Err(error) => tracing::debug!(%error, "the node feed is still unavailable"),
-            }
         }
     }
 }

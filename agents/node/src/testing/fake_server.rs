@@ -1,5 +1,5 @@
-//! A fake server for node agent tests. It serves the node session and the resource API from memory,
-//! and records what the agent sends.
+//! A fake server for node agent tests. It serves the node session, the node feed and the resource
+//! API from memory, and records what the agent sends.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,6 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::Stream;
+use kontiki_base::object::ObjectKey;
+use kontiki_client::api::key_of;
+use kontiki_client::feed::{EncodedChunk, to_messages};
+use kontiki_model::Kind;
+use kontiki_model::cluster_state::{Change, ClusterState};
+use kontiki_model::feed::{OBSERVED_KINDS, Publisher};
 use kontiki_proto::api::resources_server::{Resources, ResourcesServer};
 use kontiki_proto::api::{self as api};
 use kontiki_proto::node::agent_message::Message as Up;
@@ -51,8 +57,8 @@ pub(crate) struct State {
     pub(crate) certificate_status: Value,
     /// Node usage from the latest heartbeat.
     pub(crate) usage: Option<pb::NodeUsage>,
-    /// Write history for lists and watches: resource, object, and whether the write is a deletion.
-    /// The position is the revision.
+    /// Write history for lists, watches and the feed: resource, object, and whether the write is a
+    /// deletion. The position is the revision.
     pub(crate) log: Vec<(&'static str, Value, bool)>,
     /// Watches that start before this revision fail.
     pub(crate) compacted: usize,
@@ -111,6 +117,35 @@ impl State {
     }
 }
 
+/// Passes the writes of [`State::log`] to a publisher, as the informers of a real server do.
+#[derive(Default)]
+struct Feed {
+    objects: ClusterState,
+    publisher: Publisher<EncodedChunk>,
+    revision: usize,
+}
+
+impl Feed {
+    fn catch_up(&mut self, state: &State) {
+        for (resource, object, deleted) in &state.log[self.revision..] {
+            let mut kinds = OBSERVED_KINDS.into_iter();
+            let Some(kind) = kinds.find(|kind| kind.plural() == *resource) else {
+                continue;
+            };
+            let key = key_of(object);
+            let json = object.to_string();
+            let change = match deleted {
+                true => Change::Remove(&key),
+                false => Change::Upsert(json.as_bytes()),
+            };
+            for delta in &self.objects.apply(kind, change).unwrap().deltas {
+                self.publisher.observe(&key, delta);
+            }
+        }
+        self.revision = state.log.len();
+    }
+}
+
 fn to_api_object(object: &Value) -> api::Object {
     api::Object {
         raw: object.to_string().into_bytes().into(),
@@ -161,7 +196,7 @@ impl FakeServer {
         self.changed.send_modify(|n| *n += 1);
     }
 
-    /// Closes all sessions and watches.
+    /// Closes all sessions, feeds and watches.
     pub(crate) fn drop_sessions(&self) {
         self.disconnect.send_modify(|n| *n += 1);
     }
@@ -264,12 +299,42 @@ impl NodeSession for FakeServer {
     type SessionStream = BoxStream<pb::ServerMessage>;
     type FeedStream = BoxStream<pb::FeedUpdate>;
 
-    /// Answers like a server of an earlier release.
     async fn feed(
         &self,
-        _: Request<pb::FeedRequest>,
+        request: Request<pb::FeedRequest>,
     ) -> Result<Response<Self::FeedStream>, Status> {
-        Err(Status::unimplemented("this server has no feed"))
+        let request = request.into_inner();
+        let node: Arc<str> = request.node_name.into();
+        let topics = request.topics.into_iter();
+        let known = topics.map(|known| (known.topic, known.checksum)).collect();
+        let (tx, rx) = tokio::sync::mpsc::channel(64);
+        let server = self.clone();
+        let mut changed = server.changed.subscribe();
+        let mut disconnect = server.disconnect.subscribe();
+        let no_versions = |_: Kind, _: &ObjectKey| None;
+        let mut feed = Feed::default();
+        feed.catch_up(&server.state());
+        feed.publisher.flush();
+        let mut update = feed.publisher.subscribe(&node, known, &no_versions);
+        tokio::spawn(async move {
+            loop {
+                for message in to_messages(update) {
+                    if tx.send(Ok(message)).await.is_err() {
+                        return;
+                    }
+                }
+                tokio::select! {
+                    _ = changed.changed() => {}
+                    _ = disconnect.changed() => return,
+                }
+                feed.catch_up(&server.state());
+                update = feed.publisher.flush().remove(&node).unwrap_or_default();
+                update.extend(feed.publisher.update_node(&node, &no_versions));
+            }
+        });
+        Ok(Response::new(Box::pin(
+            tokio_stream::wrappers::ReceiverStream::new(rx),
+        )))
     }
 
     async fn session(

@@ -1,6 +1,6 @@
 //! Fixtures for the tests of this crate.
 //!
-//! - `fake_server`: serves the node session and the resource API from memory
+//! - `fake_server`: serves the node session, the node feed and the resource API from memory
 //! - `clock`: an environment whose clocks the test advances
 
 pub(crate) mod clock;

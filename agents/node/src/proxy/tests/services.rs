@@ -405,7 +405,6 @@ async fn run_proxy(
     server_sender.send(server).unwrap();
     let sync_errors = crate::proxy::RuleSyncErrors::default();
     let feed = Arc::new(FeedCache::default());
-    // The fake server has no feed, so this also tests the fallback for earlier releases.
     let feed_client = FeedClient {
         node: config.name.clone(),
         client: client.clone(),
