@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use super::context::ControllerContext;
 use super::kubernetes_endpoints::{self, EndpointsObject, ServerAddresses, ServerProber};
-use super::{autoregister, flow_control, front_proxy, legacy_agents, rbac, service_cidrs};
+use super::{autoregister, flow_control, front_proxy, rbac, service_cidrs};
 use crate::certificates::signer::certificate_to_pem;
 use crate::error::Result;
 use crate::request::options::server_write_options;
@@ -187,17 +187,6 @@ impl BootstrapController {
         }
     }
 
-    async fn ensure_roles(&self) -> Result<()> {
-        rbac::ensure_default_roles(&self.ctx).await?;
-        if self.options.is_cluster {
-            for (plural, object) in legacy_agents::missing_objects(&self.ctx.storage).await? {
-                self.ensure_object((kontiki_registry::rbac::GROUP, plural), "", object)
-                    .await?;
-            }
-        }
-        Ok(())
-    }
-
     /// The health checks wait for the `kubernetes` Service, so what clients need comes before it.
     async fn try_bootstrap(&self) -> Result<()> {
         try_join_all([
@@ -207,7 +196,7 @@ impl BootstrapController {
         .await?;
         try_join_all([
             autoregister::ensure_built_in(&self.ctx).boxed(),
-            self.ensure_roles().boxed(),
+            rbac::ensure_default_roles(&self.ctx).boxed(),
             self.ensure_classes().boxed(),
             self.ensure_config_maps().boxed(),
             flow_control::ensure_defaults_and_status(&self.ctx).boxed(),

@@ -8,7 +8,6 @@
 //! - `ip_addresses`: an IPAddress for each cluster IP.
 //! - `service_cidrs`: the status of ServiceCIDRs, and their deletion.
 //! - `rbac`: the authorizer's index, aggregated ClusterRoles and the default roles.
-//! - `legacy_agents`: the permissions that agents of old versions need.
 //! - `csr`: approves, signs and deletes CertificateSigningRequests.
 //! - `pod_certificates`: deletes old PodCertificateRequests.
 //! - `trust_bundle`: publishes the CAs of the API servers as a ClusterTrustBundle.
@@ -41,7 +40,6 @@ pub(crate) mod front_proxy;
 pub(crate) mod identity_lease;
 pub(crate) mod ip_addresses;
 pub(crate) mod kubernetes_endpoints;
-mod legacy_agents;
 pub(crate) mod pod_certificates;
 pub(crate) mod policy_status;
 pub(crate) mod queue_metrics;

@@ -1,13 +1,9 @@
 //! The pods and Nodes that a node may read.
 
 use http::Method;
-use kontiki_apiserver::SecuritySettings;
 use kontiki_tree::{Value, json};
-use kontiki_wait::eventually;
 
 use crate::common::Server;
-
-const ROLE: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles/kontiki:legacy-agents";
 
 async fn read_as(server: &Server, node: &str, path: &str) -> u16 {
     let user = format!("system:node:{node}");
@@ -18,17 +14,12 @@ async fn read_as(server: &Server, node: &str, path: &str) -> u16 {
         .0
 }
 
-async fn create_node(server: &Server, name: &str, version: &str) {
-    let status = json!({"nodeInfo": {"kubeletVersion": version}});
-    let node = json!({"metadata": {"name": name}, "status": status});
-    server.must_create("/api/v1/nodes", node).await;
-}
-
 #[tokio::test]
 async fn node_reads_only_itself_and_its_pods() {
     let server = Server::start().await;
     for name in ["a", "b"] {
-        create_node(&server, name, "v1.37.0").await;
+        let node = json!({"metadata": {"name": name}});
+        server.must_create("/api/v1/nodes", node).await;
         let pod = json!({
             "apiVersion": "v1",
             "kind": "Pod",
@@ -81,23 +72,4 @@ async fn node_reads_only_itself_and_its_pods() {
         let review = server.must_create(path, json!({"spec": spec})).await;
         assert_eq!(review["status"]["allowed"], is_allowed, "{selector}");
     }
-}
-
-#[tokio::test]
-async fn agents_without_the_feed_keep_their_access_when_the_servers_are_upgraded() {
-    let old = Server::start().await;
-    create_node(&old, "old", "v1.36.0+kontiki-0.2.0").await;
-    create_node(&old, "new", "v1.37.0+kontiki-0.3.0").await;
-    assert_eq!(
-        read_as(&old, "old", "pods").await,
-        403,
-        "a node can report any version"
-    );
-    assert_eq!(old.delete(ROLE, &json!({})).await.0, 200);
-
-    let upgraded = Server::start_with_security(&old.kv, SecuritySettings::default()).await;
-    let may_read = async || read_as(&upgraded, "old", "pods").await == 200;
-    eventually("the old agent may list pods", may_read).await;
-    assert_eq!(read_as(&upgraded, "old", "nodes").await, 200);
-    assert_eq!(read_as(&upgraded, "new", "pods").await, 403);
 }
