@@ -9,7 +9,8 @@ use sha2::{Digest as _, Sha256};
 pub const MANAGED_ATTACH_ANNOTATION: &str =
     "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// Node annotation: the node agent also finds VolumeAttachments by [`kubelet_attachment_name`].
+/// Node annotation that makes a leader of 0.4.0 name the node's VolumeAttachments by
+/// [`kubelet_attachment_name`]. Later versions always do, and do not read it.
 pub const UPSTREAM_NAMES_ANNOTATION: &str = "csi.kontiki.dev/upstream-attachment-names";
 
 /// VolumeAttachment annotation: when the detach was requested, in RFC 3339 format. The node agent
@@ -21,8 +22,8 @@ pub fn unique_volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
-/// Returns the name under which agents without [`UPSTREAM_NAMES_ANNOTATION`] look for a
-/// VolumeAttachment.
+/// Returns a short name for a volume, from which the agent derives paths and the handles of inline
+/// volumes. VolumeAttachments that were created before 0.4.0 have it too.
 pub fn attachment_name(volume_handle: &str, driver: &str, node: &str) -> String {
     let hash = |salt: &str| fnv64([salt, volume_handle, driver, node].join("\0").as_bytes());
     format!("csi-{:016x}{:016x}", hash("a"), hash("b"))

@@ -36,13 +36,10 @@ pub(super) async fn run(caches: Arc<Caches>) {
     loop {
         let previous_revision = synced_revision;
         let error = consume_stream(&caches, &mut synced_revision).await.err();
-        match error.as_ref().map(|error| error.code) {
-            Some(Code::Compacted) => synced_revision = Revision::ZERO,
-            // During an upgrade, the server may be an earlier version that lacks this RPC.
-            Some(Code::Unimplemented) => caches.client.switch_server(),
-            _ => {}
-        }
         if let Some(error) = error {
+            if error.code == Code::Compacted {
+                synced_revision = Revision::ZERO;
+            }
             if error.code == Code::Internal {
                 set_error(&caches, Some(error.to_string()));
                 caches.progressed.notify_waiters();

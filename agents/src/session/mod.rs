@@ -567,12 +567,6 @@ impl Session {
                 )
                 .await
                 .map_err(|e| session_error(&e))?;
-                if !refused.is_empty() && !batch.retries {
-                    return Err(Status::unavailable(format!(
-                        "the status updates of {} pods failed temporarily",
-                        refused.len()
-                    )));
-                }
                 self.send(Down::StatusAck(StatusAck {
                     seq: batch.seq,
                     refused,

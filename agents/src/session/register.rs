@@ -8,7 +8,6 @@ use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::{ApiError, Client};
 use kontiki_control::Kind;
-use kontiki_control::attachment::UPSTREAM_NAMES_ANNOTATION;
 use kontiki_control::cloud_provider::PROVIDED_NODE_IP_ANNOTATION;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::node::Hello;
@@ -31,13 +30,9 @@ const AGENT_STATUS_FIELDS: &[&str] = &[
     "declaredFeatures",
 ];
 
-/// The annotations that are removed if the agent does not report them: its flags have changed, or it
-/// was rolled back to a version that lacks the feature.
-const AGENT_ANNOTATIONS: [&str; 3] = [
-    UPSTREAM_NAMES_ANNOTATION,
-    PROVIDED_NODE_IP_ANNOTATION,
-    tunnel::NODE_ANNOTATION,
-];
+/// The annotations that are removed if the agent does not report them, because its flags have
+/// changed.
+const AGENT_ANNOTATIONS: [&str; 2] = [PROVIDED_NODE_IP_ANNOTATION, tunnel::NODE_ANNOTATION];
 
 /// Returns the node's pod CIDR, or an empty string if none is assigned yet.
 pub(super) fn pod_cidr(caches: &Caches, node: &str) -> String {

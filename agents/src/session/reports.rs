@@ -146,17 +146,13 @@ impl Reporter {
         responses.push(own);
         let leading_ms = responses.iter().filter_map(|response| response.leading_ms);
         let leading_ms = leading_ms.filter(|ms| *ms > 0).min();
-        // The leader may run a version without reports, and nodes must not wait for its upgrade.
-        let has_old_server = responses.iter().any(|server| server.leading_ms.is_none());
         Reports {
             asked_at,
             nodes: responses
                 .into_iter()
                 .flat_map(|server| server.nodes)
                 .collect(),
-            observed_for: leading_ms
-                .map(Duration::from_millis)
-                .or(has_old_server.then_some(Duration::MAX)),
+            observed_for: leading_ms.map(Duration::from_millis),
         }
     }
 

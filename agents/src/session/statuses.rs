@@ -103,12 +103,9 @@ pub(super) async fn write_batch(
         let pods = denied.len();
         tracing::warn!(node, pods, %error, "the API server denied a pod status or deletion");
     }
-    // An earlier agent can retry only by reconnecting, and would be disconnected again and again.
-    if batch.retries {
-        for status in statuses {
-            if denied.contains_key(&status.uid) && pod_exists(caches, client, status).await? {
-                failed.insert(status.uid.clone());
-            }
+    for status in statuses {
+        if denied.contains_key(&status.uid) && pod_exists(caches, client, status).await? {
+            failed.insert(status.uid.clone());
         }
     }
     Ok(failed.into_iter().collect())

@@ -124,8 +124,8 @@ impl UsageRelay {
             }
         }
         Err(Status::unavailable(
-            "resource usage is unavailable: a leader election is in progress, or the leader has \
-             not been upgraded yet",
+            "resource usage is unavailable: a leader election is in progress, or the leader \
+             cannot be reached",
         ))
     }
 

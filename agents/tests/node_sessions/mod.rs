@@ -401,21 +401,6 @@ async fn deleted_node_returns_only_when_its_agent_restarts() {
     assert_eq!(registered_address(&fake), "10.0.0.1");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn agent_that_was_rolled_back_gets_the_old_attachment_names() {
-    use kontiki_control::attachment::UPSTREAM_NAMES_ANNOTATION;
-    let fake = FakeApiServer::new();
-    let server = start_server(&fake.serve().await, &[], Some(1)).await;
-    let annotation = || node(&fake)["metadata"]["annotations"][UPSTREAM_NAMES_ANNOTATION].clone();
-    let new = hello_with_metadata("annotations", json!({UPSTREAM_NAMES_ANNOTATION: "true"}));
-    connect(&server, new).await.unwrap().abort();
-    assert_eq!(annotation(), "true");
-    connect_until_decided(&server, hello(2, "10.0.0.1", "a"))
-        .await
-        .unwrap();
-    assert!(annotation().is_null());
-}
-
 fn hello_with_metadata(field: &str, value: Value) -> Hello {
     let mut hello = hello(1, "10.0.0.1", "a");
     let mut node: Value = serde_json::from_slice(&hello.node_json).unwrap();

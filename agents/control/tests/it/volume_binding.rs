@@ -132,18 +132,20 @@ fn attachments(c: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn upgraded_agent_keeps_its_attachments_and_gets_upstreams_names_for_new_ones() {
+fn attachment_with_a_short_name_stays_and_new_ones_get_upstreams_names() {
     let mut c = Cluster::new(1);
     use_csi_volume(&mut c, "old");
-    let mut expected = attachments(&c);
-    assert_eq!(expected[0].len(), 36);
-    let annotations = json!({"csi.kontiki.dev/upstream-attachment-names": "true"});
-    edit(
-        &mut c,
-        Kind::Node,
-        "n0",
-        &json!({"metadata": {"annotations": annotations}}),
-    );
+    let name = attachments(&c).remove(0);
+    let spec = c.get(Kind::VolumeAttachment, &name).unwrap()["spec"].clone();
+    let short_name = attachment::attachment_name("old", "d.example.com", "n0");
+    c.remove_object(Kind::VolumeAttachment, &ObjectKey::new("", name));
+    c.apply(json!({
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "VolumeAttachment",
+        "metadata": {"name": short_name},
+        "spec": spec,
+    }));
+    let mut expected = vec![short_name];
     use_csi_volume(&mut c, "v-1");
     expected.push("csi-c98e3039de4c2209d8b0adb8205d1ad177d808fd291138f8a5bf5a4c3762581c".into());
     expected.sort();

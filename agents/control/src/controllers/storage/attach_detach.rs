@@ -20,8 +20,8 @@ use serde_json::json;
 
 use super::{fencing, pod_pvcs};
 use crate::attachment::{
-    DETACH_REQUESTED_ANNOTATION, MANAGED_ATTACH_ANNOTATION, UPSTREAM_NAMES_ANNOTATION,
-    attachment_name, kubelet_attachment_name, unique_volume_name,
+    DETACH_REQUESTED_ANNOTATION, MANAGED_ATTACH_ANNOTATION, kubelet_attachment_name,
+    unique_volume_name,
 };
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
@@ -459,14 +459,7 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
         report_multi_attach(state, pv_name, &other.spec.node_name, &pods, plan);
         return plan.requeue_after(MULTI_ATTACH_RETRY_DELAY);
     }
-    let name = if state.node(node).is_some_and(|node| {
-        meta::runs_kubelet(node)
-            || meta::annotation(&node.metadata, UPSTREAM_NAMES_ANNOTATION).is_some()
-    }) {
-        kubelet_attachment_name(&source.volume_handle, &source.driver, node)
-    } else {
-        attachment_name(&source.volume_handle, &source.driver, node)
-    };
+    let name = kubelet_attachment_name(&source.volume_handle, &source.driver, node);
     let object = json!({
         "apiVersion": "storage.k8s.io/v1",
         "kind": "VolumeAttachment",
