@@ -39,14 +39,6 @@ const PROBLEM_LINGER: Duration = Duration::from_secs(15);
 /// are accepted afterwards, because this member's log may have an outdated address for it.
 const UNCHECKED_CANDIDATE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A peer's answer to a request for its report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
-    Report(Report),
-    /// The peer runs a version that has no reports.
-    Unsupported,
-}
-
 /// This member has been rolled back, or may have been, and cannot tell whether the candidate has
 /// every committed entry.
 #[derive(Debug, thiserror::Error)]
@@ -60,11 +52,10 @@ pub(crate) fn needs_report(request: &VoteRequest<TypeConfig>) -> bool {
 }
 
 struct PeerRecord {
-    answer: Answer,
+    report: Report,
     asked_at: MonoTime,
-    boot_id: Option<u64>,
     durable: DurableMark,
-    /// The value of `durable` when the process `boot_id` first answered.
+    /// The value of `durable` when the process that sent `report` first answered.
     durable_before_boot: DurableMark,
 }
 
@@ -134,33 +125,30 @@ impl Peers {
 
     /// Records the answer to a request that was sent at `asked_at`, unless a later request has
     /// already been answered.
-    pub(crate) fn record(&self, id: MemberId, asked_at: MonoTime, answer: Answer) {
+    pub(crate) fn record(&self, id: MemberId, asked_at: MonoTime, report: Report) {
         let mut state = self.lock();
         let record = state.records.entry(id).or_insert(PeerRecord {
-            answer,
+            report,
             asked_at,
-            boot_id: None,
             durable: DurableMark::default(),
             durable_before_boot: DurableMark::default(),
         });
         if asked_at < record.asked_at {
             return;
         }
-        record.answer = answer;
-        record.asked_at = asked_at;
-        if let Answer::Report(report) = answer {
-            if record.boot_id.replace(report.boot_id) != Some(report.boot_id) {
-                record.durable_before_boot = record.durable;
-            }
-            record.durable = record.durable.join(report.durable);
+        if record.report.boot_id != report.boot_id {
+            record.durable_before_boot = record.durable;
         }
+        record.report = report;
+        record.asked_at = asked_at;
+        record.durable = record.durable.join(report.durable);
     }
 
-    /// Returns a peer's latest answer, or `None` if the peer counts as down.
-    pub(crate) fn answer(&self, id: MemberId, now: MonoTime) -> Option<Answer> {
+    /// Returns a peer's latest report, or `None` if the peer counts as down.
+    pub(crate) fn report(&self, id: MemberId, now: MonoTime) -> Option<Report> {
         let state = self.lock();
         let record = state.records.get(&id)?;
-        (now.since(record.asked_at) < REPORT_TTL).then_some(record.answer)
+        (now.since(record.asked_at) < REPORT_TTL).then_some(record.report)
     }
 
     pub(crate) fn has_answered(&self, id: MemberId) -> bool {
@@ -181,7 +169,7 @@ impl Peers {
     pub(crate) fn is_known_process(&self, id: MemberId, boot_id: u64) -> bool {
         let state = self.lock();
         let record = state.records.get(&id);
-        record.is_some_and(|record| record.boot_id == Some(boot_id))
+        record.is_some_and(|record| record.report.boot_id == boot_id)
     }
 
     /// Returns what to tell the process `boot_id` of a member about that member's past.
@@ -192,7 +180,7 @@ impl Peers {
         };
         KnownState {
             durable: record.durable,
-            durable_before_boot: if record.boot_id == Some(boot_id) {
+            durable_before_boot: if record.report.boot_id == boot_id {
                 record.durable_before_boot
             } else {
                 record.durable
@@ -267,8 +255,7 @@ impl Peers {
         };
         let is_covered = |id: &MemberId| {
             state.records.get(id).is_some_and(|record| {
-                record.asked_at > rolled_back_at
-                    && matches!(record.answer, Answer::Report(report) if report.last <= last)
+                record.asked_at > rolled_back_at && record.report.last <= last
             })
         };
         if state.other_voters.iter().all(is_covered) {

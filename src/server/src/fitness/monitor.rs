@@ -367,7 +367,7 @@ impl Thread {
         let exchanges = peers.map(async |peer| {
             match self.store.membership.exchange_vitals(peer.id).await {
                 Err(NetError::Unreachable { reason, .. }) => Some((peer.id, reason)),
-                // Status reports a member that is down, and an older version has no report.
+                // Status reports a member that is down.
                 _ => None,
             }
         });

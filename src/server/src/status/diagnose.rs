@@ -397,7 +397,7 @@ mod tests {
         );
         assert!(
             problems_after(|members| members[2].vitals = None).is_empty(),
-            "an older version reports no vitals, which is not a problem"
+            "missing vitals are not a problem of their own"
         );
     }
 }

@@ -52,7 +52,7 @@ pub struct Member {
     pub address: String,
     pub role: Role,
     pub votes: bool,
-    /// `None` for a member that is down or runs an older version.
+    /// `None` for a member that is down.
     pub vitals: Option<Vitals>,
     /// Whether the server leaves clients to fitter ones.
     pub unfit: bool,

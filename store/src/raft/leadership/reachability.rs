@@ -63,8 +63,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
 }
 
 /// Asks all other members to call back. Returns the number of consecutive failed calls of each
-/// member that reports a failure. A member that does not respond, or runs a version without this
-/// RPC, proves nothing.
+/// member that reports a failure. A member that does not respond proves nothing.
 async fn request_call_backs(
     inner: &Inner,
     failed_calls: &BTreeMap<u64, u32>,

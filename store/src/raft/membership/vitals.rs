@@ -38,8 +38,7 @@ pub(crate) fn serve(inner: &Inner, request: Bytes) -> Result<Bytes, prost::Decod
     Ok(encode_local(inner))
 }
 
-/// Opens a new connection to the peer port of `to`. A refusal, as from a version without this RPC,
-/// shows that the port works.
+/// Opens a new connection to the peer port of `to`. A refusal also shows that the port works.
 pub(crate) async fn probe(inner: &Inner, to: MemberId) -> Result<(), NetError> {
     let address = address_of(inner, to)?;
     match inner.net.open(to, &address, PeerRpc::Probe).await {

@@ -24,7 +24,7 @@ use crate::engine::space::{DiskState, SpaceLimits};
 use crate::raft::consensus::{DiskSpace, RaftStatus, Role};
 use crate::raft::inner::Inner;
 use crate::raft::leadership::transfer;
-use crate::raft::peers::{Answer, REPORT_TTL};
+use crate::raft::peers::REPORT_TTL;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -44,8 +44,6 @@ enum MemberDisk {
         is_nearly_full: bool,
         is_blocked: bool,
     },
-    /// The member runs a version that raises and clears its own alarm.
-    SelfManaged,
     /// The member answers heartbeats, but has not reported recently.
     Unknown,
     Down,
@@ -61,14 +59,13 @@ fn disk_of(inner: &Inner, id: MemberId) -> MemberDisk {
             is_blocked: disk.is_blocked,
         };
     }
-    match inner.peers.answer(id, inner.now()) {
-        Some(Answer::Report(report)) => MemberDisk::Known {
+    match inner.peers.report(id, inner.now()) {
+        Some(report) => MemberDisk::Known {
             spare_bytes: report.spare_bytes,
             is_below_reserve: report.is_below_reserve,
             is_nearly_full: report.is_nearly_full,
             is_blocked: report.is_blocked,
         },
-        Some(Answer::Unsupported) => MemberDisk::SelfManaged,
         None if answers_heartbeats(inner, id) => MemberDisk::Unknown,
         None => MemberDisk::Down,
     }
@@ -159,7 +156,6 @@ fn transferees(inner: &Inner, status: &RaftStatus, index: LogIndex) -> Vec<Membe
             is_blocked,
             ..
         } => !is_below_reserve && !is_blocked,
-        MemberDisk::SelfManaged => !inner.alarms.borrow().contains(&nospace_alarm(*id)),
         MemberDisk::Unknown | MemberDisk::Down => false,
     };
     let is_current = |id: &MemberId| {
@@ -181,23 +177,20 @@ const fn nospace_alarm(member: MemberId) -> Alarm {
 }
 
 fn alarm_commands(inner: &Inner, status: &RaftStatus) -> Vec<Command> {
-    let alarms = inner.alarms.borrow().clone();
-    let mut changes = Vec::new();
-    if status.role == Role::Leader {
-        let members = status.members.iter();
-        let disks: Vec<_> = members
-            .map(|member| (member.id, !member.learner, disk_of(inner, member.id)))
-            .collect();
-        changes = alarm_changes(&disks, &alarms);
-        // Peers that have not answered since this process started may still be short of space.
-        let is_unknown = |disk| matches!(disk, MemberDisk::Unknown | MemberDisk::Down);
-        let knows_peers = disks.iter().all(|(.., disk)| !is_unknown(*disk))
-            || inner.now().since(inner.peers.started_at) >= REPORT_TTL;
-        changes.retain(|(raise, _)| *raise || knows_peers);
-    } else if !inner.disk.borrow().is_short() && alarms.contains(&nospace_alarm(inner.id)) {
-        // A leader of an earlier version leaves this to the member.
-        changes.push((false, nospace_alarm(inner.id)));
+    if status.role != Role::Leader {
+        return Vec::new();
     }
+    let alarms = inner.alarms.borrow().clone();
+    let members = status.members.iter();
+    let disks: Vec<_> = members
+        .map(|member| (member.id, !member.learner, disk_of(inner, member.id)))
+        .collect();
+    let mut changes = alarm_changes(&disks, &alarms);
+    // Peers that have not answered since this process started may still be short of space.
+    let is_unknown = |disk| matches!(disk, MemberDisk::Unknown | MemberDisk::Down);
+    let knows_peers = disks.iter().all(|(.., disk)| !is_unknown(*disk))
+        || inner.now().since(inner.peers.started_at) >= REPORT_TTL;
+    changes.retain(|(raise, _)| *raise || knows_peers);
     let command = |(raise, alarm)| Command::Alarm { raise, alarm };
     changes.into_iter().map(command).collect()
 }
@@ -205,16 +198,15 @@ fn alarm_commands(inner: &Inner, status: &RaftStatus) -> Vec<Command> {
 /// Returns the automatic NOSPACE alarms to raise (`true`) or clear (`false`). `members` has each
 /// member's ID, whether it votes, and its disk.
 fn alarm_changes(members: &[(MemberId, bool, MemberDisk)], alarms: &[Alarm]) -> Vec<(bool, Alarm)> {
-    let is_short = |id: MemberId, disk: MemberDisk| match disk {
+    let is_short = |disk: MemberDisk| match disk {
         MemberDisk::Known {
             is_below_reserve, ..
         } => is_below_reserve,
-        MemberDisk::SelfManaged => alarms.contains(&nospace_alarm(id)),
         MemberDisk::Unknown | MemberDisk::Down => false,
     };
     let voters = members.iter().filter(|(_, is_voter, _)| *is_voter);
     let is_quorum = |count: usize| count * 2 > voters.clone().count();
-    let with_space = voters.clone().filter(|(id, _, disk)| !is_short(*id, *disk));
+    let with_space = voters.clone().filter(|(.., disk)| !is_short(*disk));
     let can_keep_writing = voters.clone().filter(|(.., disk)| {
         !matches!(
             disk,
@@ -241,11 +233,11 @@ fn alarm_changes(members: &[(MemberId, bool, MemberDisk)], alarms: &[Alarm]) -> 
     let must_stop_writes = !is_quorum(with_space.count()) || is_about_to_lose_quorum;
     let change = |&(id, is_voter, disk): &(MemberId, bool, MemberDisk)| {
         // Mutant M111: one member that is short of space stops all writes.
-        let raise = mutant!("M111", must_stop_writes, true) && is_voter && is_short(id, disk);
+        let raise = mutant!("M111", must_stop_writes, true) && is_voter && is_short(disk);
         let mut alarms = alarms.iter();
         let active = alarms.find(|alarm| (alarm.kind, alarm.member) == (AlarmKind::NoSpace, id));
         let is_due = active.map_or(raise, |active| active.automatic && !raise);
-        (is_due && disk != MemberDisk::SelfManaged).then_some((raise, nospace_alarm(id)))
+        is_due.then_some((raise, nospace_alarm(id)))
     };
     members.iter().filter_map(change).collect()
 }
@@ -255,7 +247,7 @@ pub(super) fn summary(inner: &Inner) -> DiskSpace {
     let stored = inner.current_membership();
     let spare = |id: u64| match disk_of(inner, MemberId::new(id)) {
         MemberDisk::Known { spare_bytes, .. } => spare_bytes,
-        MemberDisk::SelfManaged | MemberDisk::Unknown | MemberDisk::Down => u64::MAX,
+        MemberDisk::Unknown | MemberDisk::Down => u64::MAX,
     };
     let mut voters: Vec<u64> = stored.voter_ids().map(spare).collect();
     voters.sort_unstable_by(|a, b| b.cmp(a));
@@ -298,14 +290,13 @@ mod tests {
     use super::*;
 
     /// Returns the changes for voters that are given as one letter each: has space (`o`), short
-    /// (`s`), nearly full (`n`), blocked (`b`), down (`d`), unknown (`u`) or of an earlier version
-    /// (`e`). `l` is a learner that is short.
+    /// (`s`), nearly full (`n`), blocked (`b`), down (`d`) or unknown (`u`). `l` is a learner that
+    /// is short.
     fn changes(members: &str, alarms: &[Alarm]) -> Vec<(bool, u64)> {
         let member = |(id, letter)| {
             let disk = match letter {
                 'd' => MemberDisk::Down,
                 'u' => MemberDisk::Unknown,
-                'e' => MemberDisk::SelfManaged,
                 _ => MemberDisk::Known {
                     spare_bytes: 0,
                     is_below_reserve: letter != 'o',
@@ -334,12 +325,11 @@ mod tests {
     }
 
     #[test]
-    fn leader_clears_only_the_alarms_that_nobody_else_maintains() {
+    fn leader_clears_only_automatic_alarms() {
         let alarm = nospace_alarm(MemberId::new(3));
         for members in ["oos", "ood", "ooo"] {
             assert_eq!(changes(members, &[alarm]), [(false, 3)], "{members}");
         }
-        assert_eq!(changes("ooe", &[alarm]), [], "it would raise it again");
         let manual = Alarm {
             automatic: false,
             ..alarm

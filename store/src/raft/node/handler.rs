@@ -23,7 +23,7 @@ use crate::raft::storage::{log_store, removed};
 use crate::raft::transport::network::Network;
 use crate::raft::transport::snapshot::{self, SnapshotOffer, TransferError};
 use crate::raft::types::{LogId, Proposal, SnapshotData, TypeConfig};
-use crate::raft::wire::admin::{AdminRequest, UNKNOWN_REQUEST_MESSAGE};
+use crate::raft::wire::admin::AdminRequest;
 use crate::raft::{types, wire};
 use crate::wal::Wal;
 
@@ -54,7 +54,7 @@ enum RpcError {
     Decode(#[from] wire::DecodeError),
     #[error(transparent)]
     ShortMessage(#[from] bytes::TryGetError),
-    #[error("{UNKNOWN_REQUEST_MESSAGE}")]
+    #[error("cannot decode admin request from peer")]
     MalformedAdminRequest,
     #[error("malformed proposal: missing or invalid header")]
     MalformedProposal,

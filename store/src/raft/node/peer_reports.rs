@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::ids::{LogIndex, LogPos, MemberId, Term};
-use kontiki_base::net::{NetError, PeerRpc};
+use kontiki_base::net::PeerRpc;
 use openraft::raft::VoteRequest;
 
 use crate::raft::inner::Inner;
 use crate::raft::membership::bootstrap::is_restored_term;
 use crate::raft::membership::identity::cluster_id;
-use crate::raft::peers::{Answer, RolledBackError, needs_report};
+use crate::raft::peers::{RolledBackError, needs_report};
 use crate::raft::task::{run_blocking, with_timeout};
 use crate::raft::types::{self, StoredMembership, TypeConfig, Vote};
-use crate::raft::wire::admin::{AdminRequest, UNKNOWN_REQUEST_MESSAGE, decode_reply};
+use crate::raft::wire::admin::{AdminRequest, decode_reply};
 use crate::raft::wire::decode_membership;
 use crate::raft::wire::report::{KnownState, Report, ReportRequest};
 use crate::wal::DurableMark;
@@ -130,7 +130,7 @@ async fn call(
     id: MemberId,
     timeout: Duration,
     verify_sender: bool,
-) -> Option<Answer> {
+) -> Option<Report> {
     let request = AdminRequest::Report(ReportRequest {
         from: inner.id,
         boot_id: inner.peers.boot_id,
@@ -140,19 +140,13 @@ async fn call(
     let call = inner
         .net
         .call(id, &address, PeerRpc::Admin, request.encode());
-    let reply = match with_timeout(&*inner.env, timeout, call).await? {
-        Ok(reply) => reply,
-        Err(NetError::Refused { reason, .. }) if reason == UNKNOWN_REQUEST_MESSAGE => {
-            return Some(Answer::Unsupported);
-        }
-        Err(_) => return None,
-    };
+    let reply = with_timeout(&*inner.env, timeout, call).await?.ok()?;
     let report = Report::decode(decode_reply(reply).ok()?)?;
     // Any process at the address answers, also one of the cluster that this one was restored from.
     let is_peer = report.id == id
         && report.cluster == cluster_id(&inner.cluster_token)
         && is_restored_term(report.term.get()) == is_restored_term(inner.last_vote_term().get());
-    is_peer.then_some(Answer::Report(report))
+    is_peer.then_some(report)
 }
 
 /// Requests and records a peer's report, and checks it for signs of a rollback.
@@ -163,10 +157,8 @@ async fn ask(
     verify_sender: bool,
 ) -> Option<Report> {
     let asked_at = inner.now();
-    let answer = call(inner, id, timeout, verify_sender).await?;
-    if let Answer::Report(report) = &answer
-        && report.requester.rival_uptime_ms.is_none()
-    {
+    let report = call(inner, id, timeout, verify_sender).await?;
+    if report.requester.rival_uptime_ms.is_none() {
         let stored = stored_mark(&inner.wal, inner.applied.borrow().index);
         if inner.peers.shows_rollback(&report.requester, stored) {
             inner.peers.mark_rolled_back(id, asked_at);
@@ -175,11 +167,8 @@ async fn ask(
             raise_term(inner, report.term.max(report.requester.durable.term)).await?;
         }
     }
-    inner.peers.record(id, asked_at, answer);
-    match answer {
-        Answer::Report(report) => Some(report),
-        Answer::Unsupported => None,
-    }
+    inner.peers.record(id, asked_at, report);
+    Some(report)
 }
 
 /// Returns how far this member's state reaches, whether or not it is durable yet.

@@ -10,9 +10,6 @@ use crate::raft::consensus::Member;
 use crate::raft::types::Peer;
 use crate::raft::wire;
 
-/// How every version refuses a request that it does not know.
-pub(crate) const UNKNOWN_REQUEST_MESSAGE: &str = "cannot decode admin request from peer";
-
 /// An admin request. Only the leader serves it, unless the variant says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AdminRequest {
