@@ -174,11 +174,6 @@ impl Metrics {
             self.heartbeats.clone(),
         );
         sub_registry.register(
-            "node_beats",
-            "Deprecated alias of kontiki_agents_node_heartbeats_total",
-            self.heartbeats.clone(),
-        );
-        sub_registry.register(
             "pod_statuses",
             "Pod statuses received from node agents",
             self.pod_statuses.clone(),
@@ -222,19 +217,5 @@ mod tests {
             text.contains("kontiki_agents_reconciles_total{controller=\"gc\",outcome=\"done\"} 1"),
             "{text}"
         );
-    }
-
-    #[test]
-    fn old_heartbeat_metric_name_is_an_alias() {
-        let metrics = Metrics::default();
-        metrics.heartbeats.inc();
-        let mut text = String::new();
-        metrics.text_encoder()(&mut text);
-        for name in ["node_heartbeats", "node_beats"] {
-            assert!(
-                text.contains(&format!("kontiki_agents_{name}_total 1\n")),
-                "{text}"
-            );
-        }
     }
 }

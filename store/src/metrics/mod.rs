@@ -116,12 +116,11 @@ pub struct MetricsSample {
     pub gc_revision: i64,
 }
 
-// Each field takes exactly one line of doc comment, which is also the metric's HELP text. An
-// `alias` is a deprecated name under which the metric is exported too.
+// Each field takes exactly one line of doc comment, which is also the metric's HELP text.
 macro_rules! metrics {
     ($(
         #[doc = $doc:literal]
-        $field:ident: $kind:ident = $name:literal $(, alias $alias:literal)?;
+        $field:ident: $kind:ident = $name:literal;
     )*) => {
         /// Counters and gauges of one member.
         #[derive(Debug)]
@@ -161,10 +160,6 @@ macro_rules! metrics {
                 $(
                     let $field = $kind::default();
                     registry.register($name, help($doc), $field.clone());
-                    $(
-                        let alias_help = concat!("Deprecated alias of ", $name);
-                        registry.register($alias, alias_help, $field.clone());
-                    )?
                 )*
                 Self {
                     $($field,)*
@@ -237,10 +232,9 @@ metrics! {
     /// The revision of the last compaction.
     compact: Gauge = "etcd_debugging_mvcc_compact_revision";
     /// Revision up to which compacted history has been deleted; may lag the compact revision.
-    swept: Gauge = "kontiki_store_gc_revision", alias "kontiki_store_swept_revision";
+    swept: Gauge = "kontiki_store_gc_revision";
     /// Moving average of recent WAL fsync latency, in microseconds.
-    recent_sync: Gauge = "kontiki_store_recent_fsync_microseconds",
-        alias "kontiki_store_recent_sync_microseconds";
+    recent_sync: Gauge = "kontiki_store_recent_fsync_microseconds";
     /// Events sent to watchers.
     events: Counter = "etcd_debugging_mvcc_events";
     /// Number of watchers.
@@ -459,10 +453,7 @@ mod tests {
             "etcd_server_health_failures 0",
             "etcd_server_learner_promote_successes 0",
             "kontiki_store_gc_revision 5",
-            "# HELP kontiki_store_swept_revision Deprecated alias of kontiki_store_gc_revision.",
-            "kontiki_store_swept_revision 5",
             "kontiki_store_recent_fsync_microseconds 0",
-            "kontiki_store_recent_sync_microseconds 0",
             "etcd_server_id{server_id=\"ff\"} 1",
             "grpc_server_started_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} \
              1",

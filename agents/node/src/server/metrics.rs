@@ -328,21 +328,11 @@ fn dns_metrics(dns: &DnsMetrics) -> Vec<MetricFamily> {
             "kontiki_dns_queries",
             "Number of DNS queries by outcome: found, nothing (NODATA), unknown (NXDOMAIN), failed \
              or refused",
-            outcomes.clone(),
-        ),
-        counter(
-            "kontiki_dns_questions",
-            "Deprecated alias of kontiki_dns_queries_total",
             outcomes,
         ),
         counter(
             "kontiki_dns_forwarded",
             "Number of DNS queries for external names by source (upstream server or cache)",
-            external.clone(),
-        ),
-        counter(
-            "kontiki_dns_elsewhere",
-            "Deprecated alias of kontiki_dns_forwarded_total",
             external,
         ),
     ]
@@ -835,18 +825,5 @@ mod tests {
             text.contains("y_bytes 4000000000.0\n") && !text.contains("nothing"),
             "{text}"
         );
-    }
-
-    #[test]
-    fn old_dns_metric_names_are_aliases() {
-        let families = dns_metrics(&DnsMetrics::default());
-        let family = |name: &str| families.iter().find(|family| family.name == name).unwrap();
-        for (old, new) in [
-            ("kontiki_dns_questions", "kontiki_dns_queries"),
-            ("kontiki_dns_elsewhere", "kontiki_dns_forwarded"),
-        ] {
-            assert_eq!(family(old).samples, family(new).samples);
-            assert_eq!(family(old).help, format!("Deprecated alias of {new}_total"));
-        }
     }
 }

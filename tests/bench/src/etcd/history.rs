@@ -137,7 +137,7 @@ impl StoreMetrics {
         Ok(Self {
             revision: metric("etcd_debugging_mvcc_current_revision"),
             compact_revision: metric("etcd_debugging_mvcc_compact_revision"),
-            swept_revision: metric("kontiki_store_swept_revision"),
+            swept_revision: metric("kontiki_store_gc_revision"),
             // Per member, like the other values.
             disk_bytes: disk_usage(&target.data_dir()) / target.endpoints.len().max(1) as u64,
             db_bytes: metric("etcd_mvcc_db_total_size_in_bytes"),
