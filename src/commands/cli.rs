@@ -122,7 +122,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Machine(MachineCommand),
     /// Rotate the certificate authorities (CAs) of an installed cluster
-    #[command(subcommand, alias = "authority")]
+    #[command(subcommand)]
     Ca(CaCommand),
     /// Manage the cluster key, which encrypts the secrets in the store, and its recovery key
     #[command(subcommand)]
@@ -290,20 +290,6 @@ mod tests {
                 parsed.map_err(|e| e.kind()),
                 Err(conflict),
                 "{command} {flag}"
-            );
-        }
-    }
-
-    #[test]
-    fn ca_is_also_accepted_as_authority() {
-        for name in ["ca", "authority"] {
-            let cli = Cli::try_parse_from(["kontiki", name, "rotate", "--keep-old"]).unwrap();
-            assert!(
-                matches!(
-                    cli.command,
-                    Command::Ca(CaCommand::Rotate { keep_old: true, .. })
-                ),
-                "{name}"
             );
         }
     }

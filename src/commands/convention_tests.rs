@@ -3,8 +3,7 @@
 use std::any::TypeId;
 use std::time::Duration;
 
-use clap::{Arg, Command, FromArgMatches as _};
-use kontiki_cluster::cli::OutputArgs;
+use clap::{Arg, Command};
 
 use super::help::{CHAOS_GROUPS, ROOT_GROUPS};
 use super::reference::{documented_args, documented_commands, root_command};
@@ -139,26 +138,4 @@ fn every_duration_has_the_same_notation() {
         violations.is_empty(),
         "{violations:?} need the placeholder DURATION and a parser of duration_flags"
     );
-}
-
-#[test]
-fn earlier_spellings_select_the_same_format() {
-    let mut root = root_command();
-    for (line, is_json) in [
-        ("kontiki status", false),
-        ("kontiki status --json", true),
-        ("kontiki doctor --json", true),
-        ("kontiki bench cluster --json", true),
-        ("kontiki why leader -w json", true),
-        ("kontiki why pending web --write-out simple", false),
-        ("kontiki apply -f a.yaml -o json", true),
-        ("kontiki apply -f a.yaml --atomic", false),
-    ] {
-        let mut matches = root.try_get_matches_from_mut(line.split(' ')).unwrap();
-        while let Some((_, below)) = matches.remove_subcommand() {
-            matches = below;
-        }
-        let output = OutputArgs::from_arg_matches(&matches).unwrap();
-        assert_eq!(output.is_json(), is_json, "{line}");
-    }
 }

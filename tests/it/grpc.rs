@@ -165,9 +165,7 @@ fn apply(cluster: &Cluster, manifests: &str) -> Output {
     let file = cluster.file("application.yaml");
     std::fs::write(&file, manifests).unwrap();
     let mut command = Command::new(kontiki_binary());
-    command
-        .args(["apply", "--atomic", "-n", "shop", "-f"])
-        .arg(file);
+    command.args(["apply", "-n", "shop", "-f"]).arg(file);
     run(
         command.env("KUBECONFIG", cluster.file("kubeconfig")),
         Duration::from_secs(60),
@@ -215,7 +213,7 @@ fn atomic_apply_takes_over_from_client_side_apply() {
         };
         let apply = |data: &str| {
             write(data);
-            let line = format!("apply --atomic --field-manager {manager} -f {file}");
+            let line = format!("apply --field-manager {manager} -f {file}");
             crate::undo::kontiki(&cluster, &line)
         };
         let get = |field: &str| kubectl(&format!("get cm {manager} -o jsonpath={{.{field}}}"));

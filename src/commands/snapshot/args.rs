@@ -10,7 +10,6 @@ use kontiki_cluster::client::etcd::Credentials;
 use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_store::snapshot::changes::RestorePoint;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -236,13 +235,4 @@ pub(crate) struct ImportArgs {
 
     #[command(flatten)]
     pub(crate) member: NewMemberArgs,
-
-    /// Address on which the member will listen for clients. Used only in the printed instructions
-    #[arg(
-        long,
-        value_name = "ADDR",
-        default_value = "127.0.0.1:2379",
-        hide = true
-    )]
-    pub(crate) listen_client: SocketAddr,
 }

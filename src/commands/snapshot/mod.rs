@@ -341,9 +341,6 @@ async fn import(args: ImportArgs) -> Result<()> {
         &bar,
     ))
     .await?;
-    println!(
-        "Stop the old store first, and then point its clients at {}",
-        args.listen_client
-    );
+    println!("Stop the old store first, and then point its clients at the new one.");
     Ok(())
 }

@@ -36,10 +36,6 @@ fn to_clap_arg(flag: &'static Flag, heading: &'static str) -> Arg {
         .long(flag.name)
         .action(ArgAction::Set)
         .alias(format!("experimental-{}", flag.name));
-    let arg = match flag.alias {
-        Some(alias) => arg.alias(alias),
-        None => arg,
-    };
     let arg = match flag.kind {
         // As in Go, `--flag` means true, and `--flag false` is `--flag` followed by a stray
         // argument.
@@ -193,10 +189,6 @@ mod tests {
         assert_eq!(
             parse_flags("kontiki store --client-cert-auth --pre-vote=false"),
             [pair("pre-vote", "false"), pair("client-cert-auth", "true")]
-        );
-        assert_eq!(
-            parse_flags("kontiki store --listen-client 127.0.0.1:0"),
-            [pair("listen-client-urls", "127.0.0.1:0")]
         );
         assert_eq!(
             parse_flags("kontiki store --experimental-compact-hash-check-time=1m"),

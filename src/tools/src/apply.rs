@@ -32,10 +32,6 @@ const FIRST_KINDS: [&str; 10] = [
 /// Arguments of `kontiki apply`.
 #[derive(Debug, Args)]
 pub struct ApplyArgs {
-    /// Earlier versions required this flag. Every apply is atomic
-    #[arg(long = "atomic", hide = true)]
-    _atomic: bool,
-
     /// YAML or JSON file, a directory of them, or - for standard input. Can be repeated
     #[arg(short, long, value_name = "PATH", required = true)]
     filename: Vec<PathBuf>,

@@ -26,8 +26,6 @@ pub enum FlagSupport {
 pub struct Flag {
     /// The name without leading dashes.
     pub name: &'static str,
-    /// A Kontiki-specific alternative name.
-    pub alias: Option<&'static str>,
     pub kind: FlagKind,
     /// The default value as text; empty means unset.
     pub default: &'static str,
@@ -51,7 +49,6 @@ const fn supported(
 ) -> Flag {
     Flag {
         name,
-        alias: None,
         kind,
         default,
         support: FlagSupport::Supported,
@@ -67,7 +64,6 @@ const fn ignored(
 ) -> Flag {
     Flag {
         name,
-        alias: None,
         kind,
         default,
         support: FlagSupport::Ignored(reason),
@@ -83,18 +79,10 @@ const fn unsupported(
 ) -> Flag {
     Flag {
         name,
-        alias: None,
         kind,
         default,
         support: FlagSupport::Unsupported(reason),
         help: "",
-    }
-}
-
-const fn with_alias(name: &'static str, flag: Flag) -> Flag {
-    Flag {
-        alias: Some(name),
-        ..flag
     }
 }
 
@@ -141,32 +129,23 @@ const MEMBER_FLAGS: &[Flag] = &[
         "",
         "Path to the data directory [default: <name>.etcd]",
     ),
-    with_alias(
-        "listen-client",
-        supported(
-            "listen-client-urls",
-            URLS,
-            "http://localhost:2379",
-            "Comma-separated URLs to listen on for clients: http://ip:port or https://ip:port",
-        ),
+    supported(
+        "listen-client-urls",
+        URLS,
+        "http://localhost:2379",
+        "Comma-separated URLs to listen on for clients: http://ip:port or https://ip:port",
     ),
-    with_alias(
-        "advertise-client-url",
-        supported(
-            "advertise-client-urls",
-            URLS,
-            "",
-            "Client URLs to advertise [default: the listen URLs]",
-        ),
+    supported(
+        "advertise-client-urls",
+        URLS,
+        "",
+        "Client URLs to advertise [default: the listen URLs]",
     ),
-    with_alias(
-        "listen-peer",
-        supported(
-            "listen-peer-urls",
-            URLS,
-            "http://localhost:2380",
-            "URLs to listen on for peer traffic",
-        ),
+    supported(
+        "listen-peer-urls",
+        URLS,
+        "http://localhost:2380",
+        "URLs to listen on for peer traffic",
     ),
     supported(
         "initial-advertise-peer-urls",
@@ -745,10 +724,10 @@ pub fn all_flags() -> impl Iterator<Item = &'static Flag> {
     FLAG_GROUPS.iter().flat_map(|(_, flags)| flags.iter())
 }
 
-/// Looks up a flag by its etcd name, its Kontiki alias or its former `experimental-` name.
+/// Looks up a flag by its etcd name or its former `experimental-` name.
 pub fn find_flag(name: &str) -> Option<&'static Flag> {
     let stable_name = name.strip_prefix("experimental-").unwrap_or(name);
-    all_flags().find(|flag| flag.name == stable_name || flag.alias == Some(name))
+    all_flags().find(|flag| flag.name == stable_name)
 }
 
 #[cfg(test)]
@@ -826,10 +805,6 @@ mod tests {
             find_flag("experimental-watch-progress-notify-interval").map(|f| f.name),
             Some("watch-progress-notify-interval")
         );
-        assert_eq!(
-            find_flag("listen-client").map(|f| f.name),
-            Some("listen-client-urls")
-        );
         assert!(find_flag("no-such-flag").is_none());
     }
 
@@ -837,11 +812,7 @@ mod tests {
     fn flags_are_unique_and_documented() {
         let mut names = BTreeSet::new();
         for spec in all_flags() {
-            assert!(
-                names.insert(spec.name) && spec.alias.is_none_or(|alias| names.insert(alias)),
-                "{} is defined twice",
-                spec.name
-            );
+            assert!(names.insert(spec.name), "{} is defined twice", spec.name);
             match spec.support {
                 FlagSupport::Supported => assert!(!spec.help.is_empty(), "{}", spec.name),
                 FlagSupport::Ignored(reason) | FlagSupport::Unsupported(reason) => {

@@ -13,7 +13,6 @@ const JSON_ALIAS_ID: &str = "json_alias";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Format {
     #[default]
-    #[value(alias = "simple")]
     Text,
     Json,
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::Args;
-use kontiki_cluster::cli::{OutputArgs, write_out_alias};
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::elections::collect_observations;
 use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_store::election_report::{
@@ -10,7 +10,6 @@ use kontiki_store::election_report::{
 };
 
 #[derive(Debug, Args)]
-#[command(mut_arg("output", write_out_alias))]
 pub(super) struct LeaderArgs {
     #[command(flatten)]
     remote: RemoteArgs,

@@ -10,7 +10,7 @@ use indicatif::ProgressBar;
 use kontiki_base::env::Env as _;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::kube::{KubeClient, StatusError};
-use kontiki_cluster::cli::{OutputArgs, write_out_alias};
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::select::KubeArgs;
 use kontiki_control::cluster_state::Change;
 use kontiki_control::scheduler::diagnosis::{Diagnosis, REQUIRED_KINDS, diagnose};
@@ -23,7 +23,6 @@ const DEFAULT_MAX_NODES: usize = 20;
 
 /// Arguments of `kontiki why pending`.
 #[derive(Debug, Args)]
-#[command(mut_arg("output", write_out_alias))]
 pub(super) struct PendingArgs {
     /// Pod to explain (NAME or pod/NAME)
     #[arg(value_parser = parse_pod_name)]
