@@ -33,9 +33,9 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<()> {
         .get(report::STATUS_PATH)
         .await
         .map_err(|error| match error.downcast_ref() {
-            Some(StatusError { code: 404, .. }) => error.context(
-                "the server has no status endpoint: it is not Kontiki, or is an older version",
-            ),
+            Some(StatusError { code: 404, .. }) => {
+                error.context("the server has no status endpoint: it is not Kontiki")
+            }
             _ => error,
         })?;
     let mut report: StatusReport =

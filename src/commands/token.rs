@@ -1,6 +1,6 @@
 //! `kontiki token`: creates and revokes join tokens.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Subcommand;
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::machines::connect;
@@ -52,11 +52,6 @@ impl TokenCommand {
                 output,
                 kube,
             } => {
-                // A server of an earlier version would ignore the name, and grant the whole role.
-                ensure!(
-                    name.is_none() || role == Role::User,
-                    "a token of the role {role} has no --name or --group: use the role user"
-                );
                 let (mut client, servers) = connect(&kube).await?;
                 let request = &pb::CreateTokenRequest {
                     role: role.to_string(),

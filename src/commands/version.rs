@@ -34,7 +34,7 @@ pub(crate) struct VersionArgs {
     output: OutputArgs,
 }
 
-/// The version of a binary. Earlier servers report neither a commit nor a profile.
+/// The version of a binary. A server that is not Kontiki reports no profile.
 #[derive(Debug, Serialize)]
 pub(crate) struct Version<'a> {
     version: &'a str,

@@ -8,7 +8,7 @@ use kontiki_base::object::Gvk;
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::manifests;
 use kontiki_cluster::client::select::KubeArgs;
-use kontiki_cluster::json::{list_at, str_at};
+use kontiki_cluster::json::str_at;
 use kontiki_proto::api;
 use serde_json::{Value, json};
 
@@ -100,13 +100,6 @@ pub async fn run(args: &ApplyArgs) -> Result<()> {
             "name": object["metadata"]["name"],
             "outcome": outcome,
         }));
-        if has_client_side_manager(result) {
-            eprintln!(
-                "warning: {} keeps the fields that `kubectl apply` has set; upgrade the servers, \
-                 and run this command again",
-                describe(object)
-            );
-        }
     }
     args.output.finish(&results)
 }
@@ -202,20 +195,6 @@ fn to_write(
     Ok(api::Write {
         write: Some(api::write::Write::Apply(apply)),
     })
-}
-
-/// Returns whether client-side apply still manages fields, because the server is too old to take
-/// them over.
-fn has_client_side_manager(result: &api::Object) -> bool {
-    const ANNOTATION: &str = "f:kubectl.kubernetes.io/last-applied-configuration";
-    // A large response omits the unchanged objects.
-    let object: Value = serde_json::from_slice(&result.raw).unwrap_or_default();
-    list_at(&object, &["metadata", "managedFields"])
-        .iter()
-        .any(|entry| {
-            entry["operation"] == "Update"
-                && entry["fieldsV1"]["f:metadata"]["f:annotations"][ANNOTATION].is_object()
-        })
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use anyhow::{Result, bail};
 use kontiki_client::kube::KubeClient;
 use kontiki_proto::api;
 use kontiki_proto::api::discovery_client::DiscoveryClient;
-use tonic::Code;
 
 /// Lists all resource types. Within a group, the preferred version comes first.
 pub(crate) async fn resource_types(kube: &KubeClient) -> Result<Vec<api::ResourceType>> {
@@ -16,9 +15,6 @@ pub(crate) async fn resource_types(kube: &KubeClient) -> Result<Vec<api::Resourc
         .await
     {
         Ok(response) => Ok(response.into_inner().types),
-        Err(error) if error.code() == Code::Unimplemented => {
-            bail!("this server is too old for this command: upgrade it")
-        }
         Err(error) => bail!("cannot list the resource types: {}", error.message()),
     }
 }

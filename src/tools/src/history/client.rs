@@ -115,7 +115,9 @@ impl HistoryClient {
         let kube = args.connect()?;
         let page = read_page(&kube, "/history?limit=1&continue=1").await;
         let page = page.map_err(|error| match status_code(&error) {
-            Some(403 | 404) => anyhow!("this server keeps no object history: upgrade it ({error})"),
+            Some(403 | 404) => {
+                anyhow!("this server shows no object history; it may not be Kontiki ({error})")
+            }
             _ => error,
         })?;
         Ok(Self {
@@ -412,7 +414,7 @@ async fn read_page(kube: &KubeClient, path: &str) -> Result<Page> {
     let page: Page = serde_json::from_slice(&body).context("cannot decode the history")?;
     ensure!(
         page.kind == "ChangeList",
-        "this server keeps no object history: upgrade it"
+        "this server shows no object history; it may not be Kontiki"
     );
     Ok(page)
 }

@@ -9,7 +9,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use kontiki_base::env::Env as _;
 use kontiki_base::object::ObjectKey;
-use kontiki_client::kube::{KubeClient, StatusError};
+use kontiki_client::kube::KubeClient;
 use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::select::KubeArgs;
 use kontiki_control::cluster_state::Change;
@@ -108,14 +108,6 @@ async fn load_cluster_state(kube: &KubeClient) -> Result<ClusterState> {
     for kind in REQUIRED_KINDS {
         progress.set_message(format!("reading {}", kind.plural()));
         let list = kube.get(&list_path(kind)).await;
-        let error = list
-            .as_ref()
-            .err()
-            .and_then(|e| e.downcast_ref::<StatusError>());
-        // A server of an earlier version does not serve this kind.
-        if kind == Kind::DeviceTaintRule && error.is_some_and(|error| error.code == 404) {
-            continue;
-        }
         let list = list.with_context(|| {
             format!(
                 "cannot list {} in the whole cluster, which this command requires",

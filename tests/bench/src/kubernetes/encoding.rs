@@ -31,7 +31,7 @@ impl Encoding {
         }
     }
 
-    /// client-go also accepts JSON, but then Kontiki 0.3.0 and earlier would answer in that.
+    /// client-go also accepts JSON, but then the measured encoding would be up to the server.
     fn accept(self) -> &'static str {
         match self {
             Self::Protobuf => protobuf::MEDIA_TYPE,
