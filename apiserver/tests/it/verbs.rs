@@ -685,7 +685,7 @@ async fn metrics_health_and_version_endpoints_respond() {
         "{text}"
     );
     assert!(!server.handle.is_ready());
-    assert_eq!(server.get("/readyz/store").await.0, 200);
+    assert_eq!(server.get("/readyz/etcd").await.0, 200);
     assert_eq!(
         server.get("/livez").await.0,
         200,

@@ -1,10 +1,8 @@
 //! The formats of the annotations in which `autoscaling/v1` carries metrics and scaling behavior.
-//!
-//! The conversions to v2 leave the format of v2 unchanged, which earlier versions of Kontiki used.
 
 use kontiki_tree::{Value, json};
 
-use crate::json::{at, list_mut, remove_at, set_at};
+use crate::json::{list_mut, remove_at, set_at};
 
 /// The fields that differ between the versions, for one type of metric source.
 struct Source {
@@ -89,12 +87,7 @@ impl Source {
 
     fn nest(&self, source: &mut Value, parent: &str) {
         for (name, path) in self.identifiers {
-            if at(source, path).is_null() {
-                move_field(source, &[name], path);
-            }
-        }
-        if !source[parent].is_null() {
-            return;
+            move_field(source, &[name], path);
         }
         for name in self.amounts {
             move_field(source, &[&self.v1_name(parent, name)], &[parent, name]);

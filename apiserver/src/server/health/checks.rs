@@ -78,14 +78,8 @@ impl Health {
             // Upstream checks that its log buffer can be flushed. A stuck log holds up no request
             // here, so it is reported as a problem and does not fail the probes.
             Check::new("log", ENDPOINTS, || true),
-            Check {
-                alias: Some("store"),
-                ..Check::new("etcd", ENDPOINTS, || self.storage.kv.status().has_leader)
-            },
-            Check {
-                alias: Some("caches"),
-                ..Check::new("informer-sync", READYZ, || self.caches_are_synced())
-            },
+            Check::new("etcd", ENDPOINTS, || self.storage.kv.status().has_leader),
+            Check::new("informer-sync", READYZ, || self.caches_are_synced()),
         ];
         for step in startup::STEPS {
             checks.push(Check::new(step.name, ENDPOINTS, move || {
@@ -99,7 +93,6 @@ impl Health {
             let is_startup_step = name.starts_with("poststarthook/");
             checks.push(Check {
                 name,
-                alias: None,
                 endpoints: if is_startup_step { ENDPOINTS } else { READYZ },
                 run: Box::new(move || check()),
             });
@@ -146,7 +139,7 @@ impl Health {
 
     /// Returns whether `/readyz?exclude=NAME` would pass.
     pub(crate) fn is_ready_except(&self, name: &str) -> bool {
-        let passes = |check: &Check<'_>| check.is_named(name) || (check.run)().is_ok();
+        let passes = |check: &Check<'_>| check.name == name || (check.run)().is_ok();
         self.checks().iter().all(passes)
     }
 
@@ -161,7 +154,7 @@ impl Health {
             if check_name.is_empty() {
                 check.endpoints.contains(&endpoint)
             } else {
-                check.is_named(check_name)
+                check.name == check_name
             }
         });
         if checks.is_empty() {
@@ -176,7 +169,7 @@ impl Health {
             let name = check.name;
             let is_excluded = query
                 .get_all("exclude")
-                .any(|excluded| check.is_named(excluded));
+                .any(|excluded| check.name == excluded);
             let result = (!is_excluded)
                 .then(|| (check.run)())
                 .filter(|result| result.is_ok() || !is_lenient);
@@ -191,7 +184,7 @@ impl Health {
             };
         }
         let is_unknown =
-            |name: &&str| !name.is_empty() && !checks.iter().any(|check| check.is_named(name));
+            |name: &&str| !name.is_empty() && !checks.iter().any(|check| check.name == *name);
         let unknown: Vec<String> = query
             .get_all("exclude")
             .filter(is_unknown)
@@ -215,8 +208,6 @@ impl Health {
 
 struct Check<'a> {
     name: &'static str,
-    /// An alternative name, accepted in `exclude` and in the path of a single check.
-    alias: Option<&'static str>,
     endpoints: &'static [&'static str],
     run: Box<dyn Fn() -> Result<(), CheckFailure> + 'a>,
 }
@@ -229,7 +220,6 @@ impl<'a> Check<'a> {
     ) -> Self {
         Self {
             name,
-            alias: None,
             endpoints,
             run: Box::new(move || {
                 if passes() {
@@ -239,9 +229,5 @@ impl<'a> Check<'a> {
                 }
             }),
         }
-    }
-
-    fn is_named(&self, name: &str) -> bool {
-        self.name == name || self.alias == Some(name)
     }
 }
