@@ -1,7 +1,7 @@
 //! The addresses, certificates and command lines of servers and agents.
 //!
-//! `kontiki chaos real` gives these command lines to the binaries of earlier releases too, so they
-//! may contain only flags that every release has.
+//! `kontiki chaos real` gives these command lines to the binary of the last release too, so they
+//! may contain only flags that it has.
 
 use std::fmt::Display;
 use std::io;
@@ -91,8 +91,8 @@ pub fn agent_flags(name: &str, data_dir: &Path, listen: SocketAddr, ips: &[IpAdd
     ]
 }
 
-/// Returns the environment variable that makes an agent simulate pods. Earlier releases, which
-/// simulate them unless they have a runtime, would refuse the flag.
+/// Returns the environment variable that makes an agent simulate pods. Version 0.4.0, which
+/// simulates them unless it has a runtime, would refuse the flag.
 pub fn simulate_pods_variable() -> (String, String) {
     ("KONTIKI_SIMULATE_PODS".into(), "true".into())
 }
@@ -150,7 +150,7 @@ impl StaticCluster {
             "server".into(),
             flag("initial-cluster", join_list(members)),
             flag("api-servers", urls.join(",")),
-            // Earlier releases would serve plaintext without it.
+            // Version 0.4.0 would serve plaintext without it.
             "--client-tls".into(),
         ];
         command.extend(self.tls_flags(cert_name, &subject)?);

@@ -133,13 +133,11 @@ pub(super) struct Forwarder {
 impl Forwarder {
     pub(super) fn bind(plan: &Plan) -> Result<Self, TestbedError> {
         let address = SocketAddr::new(forwarder_ip(plan), DNS_PORT);
-        // A bridge that an earlier version created has no IPv6 address to bind.
-        let any = SocketAddr::new(IpFamily::of(address.ip()).unspecified(), DNS_PORT);
         let bind = || {
             let (udp, tcp) = netns::run_in(&plan.bridge_netns, || {
                 Ok((
-                    std::net::UdpSocket::bind(any)?,
-                    std::net::TcpListener::bind(any)?,
+                    std::net::UdpSocket::bind(address)?,
+                    std::net::TcpListener::bind(address)?,
                 ))
             })?;
             udp.set_nonblocking(true)?;

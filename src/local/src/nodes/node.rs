@@ -81,10 +81,9 @@ fn holder_ready_file(node: &NodePlan) -> PathBuf {
     node.runtime_dir().join("holder.ready")
 }
 
-/// Returns whether the node has finished its mounts. The holder of an earlier version, which lacks
-/// some of them, left the file empty.
+/// Returns whether the node has finished its mounts.
 fn has_mounts(node: &NodePlan) -> bool {
-    std::fs::metadata(holder_ready_file(node)).is_ok_and(|file| file.len() > 0)
+    holder_ready_file(node).exists()
 }
 
 fn containerd_pid_file(node: &NodePlan) -> PathBuf {
