@@ -148,24 +148,6 @@ pub mod store {
 /// The encoded descriptor set of all messages and services, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Returns a descriptor set with the files that declare these services and all their imports, for
-/// gRPC reflection on a listener that serves only these services.
-pub fn descriptors_of(services: &[&str]) -> prost_types::FileDescriptorSet {
-    let mut pending: Vec<_> = services
-        .iter()
-        .filter_map(|name| pool().get_service_by_name(name))
-        .map(|s| s.parent_file())
-        .collect();
-    let mut files = std::collections::BTreeMap::new();
-    while let Some(file) = pending.pop() {
-        pending.extend(file.dependencies());
-        files.insert(file.name().to_owned(), file.file_descriptor_proto().clone());
-    }
-    prost_types::FileDescriptorSet {
-        file: files.into_values().collect(),
-    }
-}
-
 /// Returns the method names of the service with this full name, or none if it is unknown.
 pub fn methods_of(service: &str) -> &'static [&'static str] {
     const SERVICES: &[(&str, &[&str])] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));

@@ -81,8 +81,6 @@ pub enum CidrError {
     Address,
     #[error("missing or invalid prefix length")]
     PrefixLength,
-    #[error("not an IPv4 network")]
-    NotIpv4,
     #[error("not in canonical form")]
     NotCanonical,
 }
@@ -104,16 +102,6 @@ pub fn parse_canonical(text: &str) -> Result<IpNet, CidrError> {
         Ok(network)
     } else {
         Err(CidrError::NotCanonical)
-    }
-}
-
-/// Parses an IPv4 CIDR from a flag or a stored object. Unlike [`parse`], it accepts a prefix length
-/// such as `08`. Host bits may be set, and are kept.
-pub fn parse_v4(text: &str) -> Result<Ipv4Net, CidrError> {
-    let (address, prefix_len) = text.split_once('/').ok_or(CidrError::PrefixLength)?;
-    match from_parts(address, prefix_len)? {
-        IpNet::V4(network) => Ok(network),
-        IpNet::V6(_) => Err(CidrError::NotIpv4),
     }
 }
 
@@ -199,13 +187,6 @@ mod tests {
                 "{text}"
             );
         }
-    }
-
-    #[test]
-    fn parse_v4_accepts_a_padded_prefix_length_only() {
-        assert_eq!(parse_v4("10.1.2.3/08").unwrap().to_string(), "10.1.2.3/8");
-        assert_eq!(parse_v4("010.0.0.0/8"), Err(CidrError::Address));
-        assert_eq!(parse_v4("fd00::/8"), Err(CidrError::NotIpv4));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use kontiki_base::ids::{MemberId, Revision};
 use kontiki_base::kv::{Event, KvError};
 use kontiki_mvcc::alarm::{Alarm, AlarmKind};
-use kontiki_mvcc::{Command, View, ViewError, alarm};
+use kontiki_mvcc::{Command, alarm};
 use tokio::sync::watch;
 
 use super::reserve::Reserve;
@@ -62,15 +62,6 @@ impl ApplyStatus {
             self.has_alarms
                 .store(!new_alarms.is_empty(), Ordering::Release);
         });
-    }
-
-    /// Loads the active alarms from the stored state.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
-    pub fn load_alarms(&self, view: &dyn View) -> Result<(), ViewError> {
-        self.set_alarms(&alarm::list(view)?);
-        Ok(())
     }
 
     pub(crate) fn count_applied(&self, events: &[Event]) {
@@ -350,7 +341,7 @@ mod tests {
     struct FakeViews(AtomicU64);
 
     impl ViewSource for FakeViews {
-        fn view(&self) -> Box<dyn View + Send> {
+        fn view(&self) -> Box<dyn kontiki_mvcc::View + Send> {
             Box::new(kontiki_mvcc::MemView::new())
         }
 

@@ -37,11 +37,6 @@ pub fn least_allocated(allocatable: i64, requested: i64) -> i64 {
     }
 }
 
-/// Returns `requested * 100 / allocatable`, or 0 if `requested` exceeds `allocatable`.
-pub fn most_allocated(allocatable: i64, requested: i64) -> i64 {
-    percent(requested, allocatable)
-}
-
 /// Scores how evenly two resources are used: 100 minus the standard deviation of their requested
 /// fractions, in percent. Each pair is `(allocatable, requested)`.
 #[allow(
@@ -237,7 +232,6 @@ mod tests {
     fn allocation_vectors() {
         assert_eq!(least_allocated(4000, 1500), 62);
         assert_eq!(least_allocated(8 * GIB, 3 * GIB), 62);
-        assert_eq!(most_allocated(4000, 1500), 37);
         assert_eq!(least_allocated(4000, 6000), 0);
         assert_eq!(
             balanced_allocation(&[(4000, 1500), (8 * GIB, 3 * GIB)]),

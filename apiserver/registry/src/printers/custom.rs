@@ -91,27 +91,6 @@ impl CustomColumns {
         build_table(list_meta, self.definitions(), rows)
     }
 
-    /// Builds the single-row Table for a watch event. Only the first event carries the column
-    /// definitions.
-    pub fn watch_table(
-        &self,
-        object: &Value,
-        include: IncludeObject,
-        now: i64,
-        is_first_event: bool,
-    ) -> Value {
-        let definitions = if is_first_event {
-            self.definitions()
-        } else {
-            Value::Null
-        };
-        build_table(
-            super::list_meta_of(object),
-            definitions,
-            vec![self.row(object, include, now)],
-        )
-    }
-
     fn row(&self, object: &Value, include: IncludeObject, now: i64) -> Value {
         let embedded = match include {
             IncludeObject::None => Value::Null,

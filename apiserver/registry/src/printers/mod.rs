@@ -228,59 +228,12 @@ fn is_pod(gvk: &Gvk) -> bool {
     gvk.group.is_empty() && gvk.kind == "Pod"
 }
 
-/// Builds the single-row Table of a watch event. Only the first event of a watch includes the
-/// column definitions.
-pub fn watch_table(
-    gvk: &Gvk,
-    object: &Value,
-    include: IncludeObject,
-    now: i64,
-    is_first_event: bool,
-) -> Value {
-    let printer = printer_for(gvk);
-    let definitions = if is_first_event {
-        column_definitions(printer.columns)
-    } else {
-        Value::Null
-    };
-    build_table(
-        list_meta_of(object),
-        definitions,
-        vec![table_row(
-            gvk,
-            object,
-            (printer.cells)(object, now),
-            include,
-        )],
-    )
-}
-
-/// Returns the list metadata for a Table of one object, which holds only that object's resource
-/// version.
-pub fn list_meta_of(object: &Value) -> Value {
-    match &object["metadata"]["resourceVersion"] {
-        Value::Null => json!({}),
-        version => json!({ "resourceVersion": version }),
-    }
-}
-
 /// Converts an object to `PartialObjectMetadata`.
 pub fn partial_metadata(object: &Value) -> Value {
     json!({
         "kind": "PartialObjectMetadata",
         "apiVersion": "meta.k8s.io/v1",
         "metadata": object.get("metadata").cloned().unwrap_or_else(|| json!({})),
-    })
-}
-
-/// Converts objects to a `PartialObjectMetadataList`.
-pub fn partial_metadata_list(items: &[&Value], list_meta: Value) -> Value {
-    let items: Vec<_> = items.iter().map(|o| partial_metadata(o)).collect();
-    json!({
-        "kind": "PartialObjectMetadataList",
-        "apiVersion": "meta.k8s.io/v1",
-        "metadata": list_meta,
-        "items": items,
     })
 }
 
@@ -454,9 +407,8 @@ mod tests {
     fn table_rows_respect_include_object() {
         let gvk = Gvk::from_api_version("v1", "ConfigMap");
         let object = json!({"metadata": {"name": "a", "resourceVersion": "7"}, "data": {"k": "v"}});
-        let row_object = |include| {
-            table(&gvk, &[&object], list_meta_of(&object), include, 0)["rows"][0]["object"].clone()
-        };
+        let row_object =
+            |include| table(&gvk, &[&object], json!({}), include, 0)["rows"][0]["object"].clone();
         assert_eq!(row_object(IncludeObject::None), Value::Null);
         assert_eq!(
             row_object(IncludeObject::Metadata)["kind"],
@@ -464,18 +416,6 @@ mod tests {
         );
         assert_eq!(row_object(IncludeObject::Object)["kind"], "ConfigMap");
         assert_eq!(row_object(IncludeObject::Object)["data"]["k"], "v");
-        assert_eq!(
-            watch_table(&gvk, &object, IncludeObject::None, 0, false)["columnDefinitions"],
-            Value::Null
-        );
-        assert_eq!(
-            watch_table(&gvk, &object, IncludeObject::None, 0, true)["columnDefinitions"][0]["format"],
-            "name"
-        );
-        assert_eq!(
-            watch_table(&gvk, &object, IncludeObject::None, 0, true)["metadata"]["resourceVersion"],
-            "7"
-        );
         assert_eq!(IncludeObject::parse("x"), None);
     }
 }
