@@ -205,6 +205,20 @@ pub enum Action {
 }
 
 impl Action {
+    /// Returns the action that deletes an object with the API's default options, unless another
+    /// object has taken its name.
+    pub fn delete(kind: Kind, object: &ObjectMeta) -> Self {
+        Self::Delete {
+            kind,
+            key: meta::key(object),
+            uid: meta::uid(object),
+            expected_revision: None,
+            grace_period_seconds: None,
+            propagation: None,
+            preconditions: Vec::new(),
+        }
+    }
+
     /// Returns the action that records an event about an object.
     pub fn event(
         kind: Kind,

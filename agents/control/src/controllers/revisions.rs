@@ -301,14 +301,6 @@ pub fn truncate_history(
         .len()
         .saturating_sub(usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX));
     for revision in old.iter().filter(|revision| !in_use(revision)).take(excess) {
-        plan.push(Action::Delete {
-            kind: Kind::ControllerRevision,
-            key: meta::key(&revision.metadata),
-            uid: meta::uid(&revision.metadata),
-            expected_revision: None,
-            grace_period_seconds: None,
-            propagation: None,
-            preconditions: Vec::new(),
-        });
+        plan.push(Action::delete(Kind::ControllerRevision, &revision.metadata));
     }
 }

@@ -156,15 +156,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
 }
 
 fn delete(endpoints: &Endpoints) -> Action {
-    Action::Delete {
-        kind: Kind::Endpoints,
-        key: meta::key(&endpoints.metadata),
-        uid: meta::uid(&endpoints.metadata),
-        expected_revision: None,
-        grace_period_seconds: None,
-        propagation: None,
-        preconditions: Vec::new(),
-    }
+    Action::delete(Kind::Endpoints, &endpoints.metadata)
 }
 
 fn update(

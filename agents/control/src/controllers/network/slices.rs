@@ -79,15 +79,7 @@ pub(super) fn to_endpoint_ports(ports: &Ports) -> Vec<EndpointPort> {
 }
 
 pub(super) fn delete(slice: &EndpointSlice) -> Action {
-    Action::Delete {
-        kind: Kind::EndpointSlice,
-        key: meta::key(&slice.metadata),
-        uid: meta::uid(&slice.metadata),
-        expected_revision: None,
-        grace_period_seconds: None,
-        propagation: None,
-        preconditions: Vec::new(),
-    }
+    Action::delete(Kind::EndpointSlice, &slice.metadata)
 }
 
 /// Generates unused slice names deterministically.

@@ -639,13 +639,5 @@ fn annotate(attachment: &VolumeAttachment, annotations: &[(&str, Option<&str>)],
 }
 
 fn delete_attachment(attachment: &VolumeAttachment) -> Action {
-    Action::Delete {
-        kind: Kind::VolumeAttachment,
-        key: meta::key(&attachment.metadata),
-        uid: meta::uid(&attachment.metadata),
-        expected_revision: None,
-        grace_period_seconds: None,
-        propagation: None,
-        preconditions: Vec::new(),
-    }
+    Action::delete(Kind::VolumeAttachment, &attachment.metadata)
 }

@@ -70,18 +70,8 @@ pub(super) fn manage(
             }));
     }
     for pod in changes.to_delete.into_iter().take(BURST_REPLICAS) {
-        let key = meta::key(&pod.metadata);
-        let uid = meta::uid(&pod.metadata);
-        let message = format!("Deleted pod: {}", key.name);
-        plan.push(Action::Delete {
-            kind: Kind::Pod,
-            key,
-            uid,
-            expected_revision: None,
-            grace_period_seconds: None,
-            propagation: None,
-            preconditions: Vec::new(),
-        });
+        let message = format!("Deleted pod: {}", meta::name(&pod.metadata));
+        plan.push(Action::delete(Kind::Pod, &pod.metadata));
         plan.push(event(
             ctx.set,
             EventType::Normal,

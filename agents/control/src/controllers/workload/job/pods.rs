@@ -87,18 +87,8 @@ pub(super) fn delete_once_untracked(
 
 pub(super) fn delete(ctx: &JobContext<'_>, pods: &[&Arc<Pod>], plan: &mut Plan) {
     for pod in pods {
-        let key = meta::key(&pod.metadata);
-        let uid = meta::uid(&pod.metadata);
-        let message = format!("Deleted pod: {}", key.name);
-        plan.push(Action::Delete {
-            kind: Kind::Pod,
-            key,
-            uid,
-            expected_revision: None,
-            grace_period_seconds: None,
-            propagation: None,
-            preconditions: Vec::new(),
-        });
+        let message = format!("Deleted pod: {}", meta::name(&pod.metadata));
+        plan.push(Action::delete(Kind::Pod, &pod.metadata));
         plan.push(event(ctx, EventType::Normal, "SuccessfulDelete", message));
     }
 }
