@@ -10,6 +10,7 @@
 //! - `config`, `auth`: the configuration of the service, and who may call it.
 //! - `liveness`: the time of each node's last heartbeat.
 //! - `start_gate`: limits how many sessions start at the same time.
+//! - `state`: the decisions of a starting and of a running session. Pure.
 //! - `register`: registers the Node from `Hello`, and updates its conditions.
 //! - `machine`, `duplicate`: refuse a second machine that claims to be the same node.
 //! - `pods`: builds the pod sets that are sent to the agent.
@@ -36,11 +37,11 @@ mod relay;
 mod reports;
 mod response_body;
 mod start_gate;
+mod state;
 mod status_patch;
 mod statuses;
 mod usage;
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -59,9 +60,8 @@ use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_server::{NodeSession, NodeSessionServer};
 use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{
-    AgentMessage, FeedRequest, FeedUpdate, HeartbeatAck, Hello, LivenessRequest, LivenessResponse,
-    PodSet, PodStatusBatch, RelayRequest, RelayResponse, ServerMessage, StatusAck, UsageRequest,
-    UsageResponse, Welcome,
+    AgentMessage, FeedRequest, FeedUpdate, Hello, LivenessRequest, LivenessResponse, PodSet,
+    RelayRequest, RelayResponse, ServerMessage, StatusAck, UsageRequest, UsageResponse, Welcome,
 };
 pub use liveness::{HEARTBEAT_INTERVAL, LastHeartbeat, Liveness};
 use machine::Machine;
@@ -70,6 +70,7 @@ use relay::HeartbeatRelay;
 use reports::Reporter;
 pub use response_body::SessionServer;
 use response_body::{Placeholder, respond};
+use state::{MAX_HEARTBEATS_WHILE_STARTING, NodeView, PendingWrite, Running, Starting};
 use tokio::sync::{SemaphorePermit, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -78,10 +79,6 @@ use crate::informer::{Caches, PodSubscription};
 
 /// Maximum size of a message from an agent. The largest is a full batch of pod statuses.
 const MAX_AGENT_MESSAGE_BYTES: usize = 16 << 20;
-/// An agent gives up after 5 s without `Welcome`, and then after three unacknowledged heartbeats.
-const MAX_HEARTBEATS_WHILE_STARTING: u32 = 8;
-/// How long a session may be starting on a server that cannot relay its heartbeats.
-const UNRELAYED_START_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Shared {
     config: SessionConfig,
@@ -332,15 +329,6 @@ impl Drop for SessionPermit {
     }
 }
 
-/// An update from the agent that has not been written yet. Updates are written one at a time.
-enum PendingWrite {
-    Statuses(PodStatusBatch),
-    Conditions(Vec<serde_json::Value>),
-    /// Ends the session if another machine has taken the node over. The cache says so, but it may
-    /// be behind.
-    CheckMachine,
-}
-
 /// Completes when the write in progress does, and never if there is none.
 async fn poll_write(write: &mut Option<BoxFuture<'_, Result<(), Status>>>) -> Result<(), Status> {
     match write {
@@ -367,11 +355,17 @@ struct Session {
 }
 
 impl Session {
-    /// Returns whether the cached Node is registered to another machine than the agent's.
-    fn is_contested(&self) -> bool {
+    fn node_view(&self) -> NodeView {
         let caches = &self.shared.config.caches;
-        let differs = |own: &Machine| own.differs_from_cache(caches, &self.hello.node_name);
-        self.machine.as_ref().is_some_and(differs)
+        let node = &self.hello.node_name;
+        let leader_knows = self.shared.relay.is_leader_up_to_date();
+        let unready_status = caches.unready_nodes().get(node).cloned();
+        let differs = |own: &Machine| own.differs_from_cache(caches, node);
+        NodeView {
+            leader_knows,
+            is_contested: self.machine.as_ref().is_some_and(differs),
+            unready_status,
+        }
     }
 
     /// Registers the node. Returns the agent's conditions, and the permit to start the session.
@@ -434,16 +428,10 @@ impl Session {
     /// server because those heartbeats do not reach the leader.
     async fn keep_node_alive(&self) -> Result<Infallible, Status> {
         let config = &self.shared.config;
-        // A dead machine does not close its connection, so the waiting counts only for a while.
-        let mut unrelayed_for = Duration::ZERO;
+        let mut state = Starting::default();
         for _ in 0..MAX_HEARTBEATS_WHILE_STARTING {
-            if !self.shared.start_gate.was_rejected(&self.hello.node_name) && !self.is_contested() {
-                if self.shared.relay.is_leader_up_to_date() {
-                    unrelayed_for = Duration::ZERO;
-                } else if unrelayed_for >= UNRELAYED_START_TIMEOUT {
-                    return Err(Status::unavailable("the server cannot reach the leader"));
-                }
-                unrelayed_for += config.heartbeat_interval;
+            let was_rejected = self.shared.start_gate.was_rejected(&self.hello.node_name);
+            if state.tick(config.heartbeat_interval, &self.node_view(), was_rejected)? {
                 self.record_heartbeat(None)?;
             }
             tokio::select! {
@@ -459,7 +447,7 @@ impl Session {
         let caches = &self.shared.config.caches;
         // These futures are boxed, because this one stays allocated for the whole session.
         let Started {
-            mut conditions,
+            conditions,
             subscription,
             mut sent_pods,
         } = tokio::select! {
@@ -472,75 +460,21 @@ impl Session {
             boot = self.hello.boot,
             "node session started"
         );
-        // Heartbeats are acknowledged while a write is in progress, so that a slow store does not
-        // look like a dead node.
-        let mut pending_writes: VecDeque<PendingWrite> = VecDeque::new();
+        let mut state = Running::new(conditions);
         let mut current_write: Option<BoxFuture<'_, Result<(), Status>>> = None;
         loop {
-            if current_write.is_none() {
-                current_write = pending_writes
-                    .pop_front()
-                    .map(|write| Box::pin(self.perform_write(write)) as BoxFuture<'_, _>);
+            if let Some(write) = state.next_write() {
+                current_write = Some(Box::pin(self.perform_write(write)));
             }
             tokio::select! {
                 message = inbound.message() => match message? {
+                    Some(message) => self.receive(&mut state, message)?,
                     None => return Ok(()),
-                    Some(AgentMessage {
-                        message: Some(Up::Heartbeat(heartbeat)),
-                    }) => {
-                        self.record_heartbeat(heartbeat.usage)?;
-                        let changed = !heartbeat.conditions_json.is_empty();
-                        if changed {
-                            conditions = register::parse_conditions(&heartbeat.conditions_json)?;
-                        }
-                        let leader_knows = self.shared.relay.is_leader_up_to_date();
-                        // Rewrite the conditions if this live node was marked as not ready. Wait
-                        // until the leader has received its heartbeat, or the leader would mark it
-                        // again.
-                        let is_outdated = leader_knows
-                            && register::is_ready_outdated(caches, &self.hello.node_name, &conditions);
-                        let already_queued = pending_writes
-                            .iter()
-                            .any(|w| matches!(w, PendingWrite::Conditions(_)));
-                        if changed || (is_outdated && !already_queued) {
-                            pending_writes.retain(|w| !matches!(w, PendingWrite::Conditions(_)));
-                            pending_writes.push_back(PendingWrite::Conditions(conditions.clone()));
-                        }
-                        let is_checking =
-                            matches!(pending_writes.front(), Some(PendingWrite::CheckMachine));
-                        if !is_checking && self.is_contested() {
-                            pending_writes.push_front(PendingWrite::CheckMachine);
-                        }
-                        self.send(Down::Ack(HeartbeatAck {
-                            seq: heartbeat.seq,
-                            leader_knows,
-                        }))?;
-                    }
-                    Some(AgentMessage {
-                        message: Some(Up::Statuses(batch)),
-                    }) => {
-                        if pending_writes.len() >= limits::MAX_NODE_SESSION_QUEUE {
-                            return Err(Status::resource_exhausted(
-                                "too many pod status batches are pending",
-                            ));
-                        }
-                        pending_writes.push_back(PendingWrite::Statuses(batch));
-                    }
-                    Some(AgentMessage {
-                        message: Some(Up::Sample(sample)),
-                    }) => self.shared.usage.enqueue(&self.hello.node_name, sample),
-                    Some(AgentMessage {
-                        message: Some(Up::Hello(_)),
-                    }) => {
-                        return Err(Status::invalid_argument(
-                            "Hello was sent twice in one session",
-                        ))
-                    }
-                    Some(AgentMessage { message: None }) => {}
                 },
                 result = poll_write(&mut current_write) => {
                     current_write = None;
                     result?;
+                    state.on_written();
                 }
                 () = subscription.changed.notified() => {
                     let node = &self.hello.node_name;
@@ -550,6 +484,25 @@ impl Session {
                     }
                 }
             }
+        }
+    }
+
+    fn receive(&self, state: &mut Running, message: AgentMessage) -> Result<(), Status> {
+        match message.message {
+            Some(Up::Heartbeat(heartbeat)) => {
+                self.record_heartbeat(heartbeat.usage)?;
+                let ack = state.on_heartbeat(&heartbeat, &self.node_view())?;
+                self.send(Down::Ack(ack))
+            }
+            Some(Up::Statuses(batch)) => state.on_statuses(batch),
+            Some(Up::Sample(sample)) => {
+                self.shared.usage.enqueue(&self.hello.node_name, sample);
+                Ok(())
+            }
+            Some(Up::Hello(_)) => Err(Status::invalid_argument(
+                "Hello was sent twice in one session",
+            )),
+            None => Ok(()),
         }
     }
 

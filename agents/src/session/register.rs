@@ -43,15 +43,6 @@ pub(super) fn pod_cidr(caches: &Caches, node: &str) -> String {
         .unwrap_or_default()
 }
 
-/// Returns whether the Node is not ready for another reason than its agent's report: it was marked
-/// unreachable, edited, or created again.
-pub(super) fn is_ready_outdated(caches: &Caches, node: &str, reported: &[Value]) -> bool {
-    caches.unready_nodes().get(node).is_some_and(|stored| {
-        let mut ready = reported.iter().filter(|c| c["type"] == "Ready");
-        ready.any(|condition| condition["status"] != *stored)
-    })
-}
-
 /// Why the node conditions in a heartbeat are rejected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InvalidConditions {
