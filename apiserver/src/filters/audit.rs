@@ -30,6 +30,7 @@ use crate::request::body;
 use crate::request::grpc_call::TypedMethod;
 use crate::request::grpc_frames::split_messages;
 use crate::request::path::{Path, ResourcePath};
+use crate::request::protocol::Protocol;
 use crate::request::request_info::RequestInfo;
 use crate::response::typed::objects_in;
 use crate::storage::writer::SERVER_PREFIX;
@@ -130,7 +131,7 @@ impl AuditRecorder {
             .collect();
         // The query of a gRPC call has no effect, so it must not pass for the call's options.
         let uri = match request.uri().path_and_query() {
-            Some(uri) if info.front_end != "grpc" => uri.as_str(),
+            Some(uri) if info.protocol == Protocol::Rest => uri.as_str(),
             _ => request.uri().path(),
         };
         let base_event = json!({
@@ -144,7 +145,7 @@ impl AuditRecorder {
             "requestReceivedTimestamp": format_now(&**env),
         });
         let env = env.clone();
-        let grpc_method = (info.front_end == "grpc").then(|| info.verb().to_owned());
+        let grpc_method = (info.protocol == Protocol::Grpc).then(|| info.verb().to_owned());
         let attributes = RequestAttributes::from_request_info(info);
         let cluster_call = cluster_calls::attributes(&attributes).filter(|_| grpc_method.is_some());
         let is_cluster_call = cluster_call.is_some();

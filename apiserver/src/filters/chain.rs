@@ -47,6 +47,7 @@ use crate::memory::{Charge, Meter};
 use crate::metrics::Metrics;
 use crate::request::attributes::{self, RequestAttributes};
 use crate::request::latency_tracker::{self, Wait};
+use crate::request::protocol::Protocol;
 use crate::request::request_info::{REQUEST_TIMEOUT, RequestInfo};
 use crate::request::user::{Caller, PeerAddr};
 use crate::response::basic::error_response;
@@ -145,7 +146,7 @@ impl<H: Handler> HandlerChain<H> {
         let span = info.span(peer.addr);
         trace::adopt_headers(&span, request.headers());
         let request_id = audit_id(&*self.env, request.headers());
-        let front_end = info.front_end;
+        let protocol = info.protocol;
         let labels = info.labels.clone();
         let dry_run = info.query.has("dryRun");
         let audit_context = AuditRecorder::new(
@@ -157,7 +158,7 @@ impl<H: Handler> HandlerChain<H> {
             &request,
         );
         let accepts_gzip = compress::accepts_gzip(request.headers());
-        let uses_grpc_gzip = front_end == "grpc" && grpc_gzip::is_used(request.headers());
+        let uses_grpc_gzip = protocol == Protocol::Grpc && grpc_gzip::is_used(request.headers());
         // Boxed, because each wrapper would copy the handler's large state.
         let response = Box::pin(self.with_filters(&peer, &meter, &audit_context, info, request));
         let (response, waited) = audit_context
@@ -168,7 +169,7 @@ impl<H: Handler> HandlerChain<H> {
         if uses_grpc_gzip {
             response = grpc_gzip::compress(response);
         }
-        let code = response_code(front_end, &response);
+        let code = response_code(protocol, &response);
         span.record("code", code);
         let duration = self.env.now_mono().since(start);
         self.metrics
@@ -322,7 +323,7 @@ impl<H: Handler> HandlerChain<H> {
             let response = faults::serve_lease(leases, &user, id, revision, request).await;
             return response.unwrap_or_else(|status| error_response(&status));
         }
-        let front_end = info.front_end;
+        let protocol = info.protocol;
         let actions = match self.request_attributes(&info, &mut request).await {
             Ok(actions) => actions,
             Err(status) => return reject(&info, &status),
@@ -345,17 +346,16 @@ impl<H: Handler> HandlerChain<H> {
                 )
                 .await
             }
-            Err(status) => reject_in(front_end, &status),
+            Err(status) => reject_in(protocol, &status),
         };
-        let code = response_code(front_end, &response);
-        let has_succeeded = if front_end == "grpc" {
-            code == 0
-        } else {
-            code < 300
+        let code = response_code(protocol, &response);
+        let has_succeeded = match protocol {
+            Protocol::Rest => code < 300,
+            Protocol::Grpc => code == 0,
         };
         match injection.finish(code, has_succeeded).await {
             Ok(()) => response,
-            Err(status) => reject_in(front_end, &status),
+            Err(status) => reject_in(protocol, &status),
         }
     }
 
@@ -368,7 +368,7 @@ impl<H: Handler> HandlerChain<H> {
         info: &mut RequestInfo,
         request: &mut Request<Body>,
     ) -> Result<()> {
-        let body = if info.front_end == "rest" && injection.needs_body() {
+        let body = if info.protocol == Protocol::Rest && injection.needs_body() {
             self.with_read_timeout(Box::pin(BodySummary::peek(request)))
                 .await?
         } else {
@@ -500,7 +500,7 @@ impl<H: Handler> HandlerChain<H> {
         }
         meter.assign(&holder);
         let handler = memory::admit(meter, info, request)?;
-        if info.front_end == "grpc" {
+        if info.protocol == Protocol::Grpc {
             let receiving = memory::receive_grpc(meter, caller, holder.class, info, request);
             self.with_read_timeout(receiving).await?;
         }
@@ -546,7 +546,7 @@ impl<H: Handler> HandlerChain<H> {
         request: &mut Request<Body>,
     ) -> Result<FlowPermit> {
         let flow_user = accountable_user(caller, user);
-        if info.front_end == "grpc"
+        if info.protocol == Protocol::Grpc
             && self.audit.is_none()
             && !self.flow_control.is_flow_controlled(flow_user, info)
         {
@@ -571,7 +571,7 @@ impl<H: Handler> HandlerChain<H> {
         info: RequestInfo,
         mut request: Request<Body>,
     ) -> Response<Body> {
-        if info.front_end == "grpc" {
+        if info.protocol == Protocol::Grpc {
             // The other gRPC services wait for their first message before they authorize the
             // caller.
             let needs_deadline =
@@ -648,14 +648,13 @@ fn may_be_hit(leases: &FaultLeases, user: &User, info: &RequestInfo) -> bool {
 
 /// Returns an error response in the protocol of the request.
 fn reject(info: &RequestInfo, status: &Status) -> Response<Body> {
-    reject_in(info.front_end, status)
+    reject_in(info.protocol, status)
 }
 
-fn reject_in(front_end: &str, status: &Status) -> Response<Body> {
-    if front_end == "grpc" {
-        to_tonic(status).into_http()
-    } else {
-        error_response(status)
+fn reject_in(protocol: Protocol, status: &Status) -> Response<Body> {
+    match protocol {
+        Protocol::Rest => error_response(status),
+        Protocol::Grpc => to_tonic(status).into_http(),
     }
 }
 
@@ -681,14 +680,13 @@ fn remove_headers_with_prefix(headers: &mut HeaderMap, prefix: &str) {
 /// Returns the HTTP status code of a REST response, or the gRPC status code of a gRPC response,
 /// whose HTTP status is always 200. An error in the middle of a stream is not known yet, and so is
 /// not reflected.
-fn response_code(front_end: &str, response: &Response<Body>) -> u32 {
-    if front_end == "grpc" {
-        let status = response.headers().get("grpc-status");
-        return status.map_or(0, |status| {
+fn response_code(protocol: Protocol, response: &Response<Body>) -> u32 {
+    match protocol {
+        Protocol::Rest => u32::from(response.status().as_u16()),
+        Protocol::Grpc => response.headers().get("grpc-status").map_or(0, |status| {
             tonic::Code::from_bytes(status.as_bytes()) as u32
-        });
+        }),
     }
-    u32::from(response.status().as_u16())
 }
 
 /// Returns the client's `Audit-ID`, truncated to 64 characters, or a new one.

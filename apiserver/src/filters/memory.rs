@@ -17,6 +17,7 @@ use super::grpc_gzip;
 use crate::error::Result;
 use crate::memory::objects::BYTE_COPIES;
 use crate::memory::{self, Charge, Demand, Meter, Reservation, estimate, refusal_status};
+use crate::request::protocol::Protocol;
 use crate::request::request_info::RequestInfo;
 use crate::request::{attributes, grpc_frames};
 use crate::response::grpc_status::to_tonic;
@@ -109,7 +110,7 @@ pub(super) fn admit(meter: &Meter, info: &RequestInfo, request: &Request<Body>) 
     memory::keep(STREAM_BYTES + head)?;
     let window = u64::from(STREAM_WINDOW_BYTES);
     let unread_body = match request.body() {
-        body if info.front_end == "grpc" || body.is_end_stream() => 0,
+        body if info.protocol == Protocol::Grpc || body.is_end_stream() => 0,
         body => body.size_hint().upper().unwrap_or(window).min(window) as usize,
     };
     meter

@@ -18,6 +18,7 @@ use super::grpc_frames::{buffer_first_message, split_messages};
 use super::grpc_options::CallOptions;
 use super::labels::CONNECT_SUBRESOURCES;
 use super::path::{self, Path, ResourcePath};
+use super::protocol::Protocol;
 use super::query::{exact_match, exact_name_match};
 use super::request_info::RequestInfo;
 use crate::error::Result;
@@ -43,7 +44,7 @@ impl RequestAttributes {
     /// method, which becomes a non-resource path.
     pub(crate) fn from_request_info(info: &RequestInfo) -> Self {
         let (verb, path) = match (&info.path, info.target()) {
-            (Path::NonResource(service), _) if info.front_end == "grpc" => (
+            (Path::NonResource(service), _) if info.protocol == Protocol::Grpc => (
                 "post",
                 Path::NonResource(format!("/{service}/{}", info.verb())),
             ),

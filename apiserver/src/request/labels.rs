@@ -9,6 +9,7 @@ use kontiki_registry::resource_type::ResourceType;
 use prometheus_client::encoding::EncodeLabelSet;
 
 use super::path::ResourcePath;
+use super::protocol::Protocol;
 
 /// The `verb` label of an unsupported method.
 const OTHER_VERB: &str = "other";
@@ -31,7 +32,7 @@ const LIBRARY_METHODS: &[(&str, &str)] = &[
 /// The labels of the request metrics. The field names are the label names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
-    /// The front end: `rest` or `grpc`.
+    /// See [`Protocol::label`].
     pub(crate) door: &'static str,
     /// `LIST`, `GET`, `POST`, `APPLY` and so on. For gRPC, the method name.
     pub(crate) verb: String,
@@ -59,7 +60,7 @@ impl RequestLabels {
             (OTHER_VERB, "")
         };
         Self {
-            door: "grpc",
+            door: Protocol::Grpc.label(),
             verb: verb.into(),
             resource: resource.into(),
             component: "apiserver",
@@ -69,7 +70,7 @@ impl RequestLabels {
 
     pub(crate) fn for_non_resource(method: &Method) -> Self {
         Self {
-            door: "rest",
+            door: Protocol::Rest.label(),
             verb: http_verb(method).into(),
             component: "apiserver",
             ..Self::default()
@@ -105,7 +106,7 @@ impl RequestLabels {
             () => "cluster",
         };
         Self {
-            door: "rest",
+            door: Protocol::Rest.label(),
             verb: verb_label.into(),
             group: resource_type.group.clone(),
             version: resource_type.version.clone(),

@@ -1,5 +1,6 @@
 //! The grammar of a request, for both front ends.
 //!
+//! - `protocol`: REST or gRPC.
 //! - `path`, `query`, `negotiate`: parse the path, the query and the media types.
 //! - `body`, `duplicate_keys`: decode the body.
 //! - `request_info`, `labels`: what is known from the headers alone, and its metric labels.
@@ -23,6 +24,7 @@ pub(crate) mod negotiate;
 pub(crate) mod options;
 pub(crate) mod path;
 pub(crate) mod pending;
+pub(crate) mod protocol;
 pub(crate) mod query;
 pub(crate) mod request_info;
 pub(crate) mod user;

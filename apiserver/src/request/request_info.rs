@@ -15,6 +15,7 @@ use kontiki_registry::resource_type::ResourceType;
 use super::grpc_call::TypedMethod;
 use super::labels::RequestLabels;
 use super::path::{self, Path, ResourcePath};
+use super::protocol::Protocol;
 use super::query::{Query, exact_name_match};
 use crate::error::Result;
 use crate::storage::resources::served::ServedResources;
@@ -23,8 +24,7 @@ use crate::storage::resources::served::ServedResources;
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct RequestInfo {
-    /// `rest` or `grpc`.
-    pub(crate) front_end: &'static str,
+    pub(crate) protocol: Protocol,
     /// The parsed path. For a gRPC request, the service name.
     pub(crate) path: Path,
     pub(crate) query: Query,
@@ -52,7 +52,7 @@ impl RequestInfo {
             let typed = TypedMethod::find(served.typed_services(), service, method);
             let labels = RequestLabels::for_grpc(service, method, typed.is_some());
             return Self {
-                front_end: "grpc",
+                protocol: Protocol::Grpc,
                 path: Path::NonResource(service.into()),
                 query,
                 resource_type: None,
@@ -66,7 +66,7 @@ impl RequestInfo {
         let Path::Resource(resource_path) = &path else {
             let labels = RequestLabels::for_non_resource(method);
             return Self {
-                front_end: "rest",
+                protocol: Protocol::Rest,
                 path,
                 query,
                 resource_type: None,
@@ -89,7 +89,7 @@ impl RequestInfo {
             resource_path,
         );
         Self {
-            front_end: "rest",
+            protocol: Protocol::Rest,
             path,
             query,
             resource_type,
@@ -109,7 +109,7 @@ impl RequestInfo {
     /// Returns the name of the service, if the request is a gRPC call.
     pub(crate) fn grpc_service(&self) -> Option<&str> {
         match &self.path {
-            Path::NonResource(service) if self.front_end == "grpc" => Some(service),
+            Path::NonResource(service) if self.protocol == Protocol::Grpc => Some(service),
             _ => None,
         }
     }
@@ -127,7 +127,7 @@ impl RequestInfo {
             parent: None,
             names::REQUEST,
             otel.kind = "server",
-            door = self.front_end,
+            door = self.protocol.label(),
             verb = tracing::field::Empty,
             resource = tracing::field::Empty,
             namespace = tracing::field::Empty,

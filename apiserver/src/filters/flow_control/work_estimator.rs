@@ -20,6 +20,7 @@ use super::controller::{FlowController, SeatGuard};
 use crate::error::Result;
 use crate::request::attributes::{self, RequestAttributes};
 use crate::request::path::Path;
+use crate::request::protocol::Protocol;
 use crate::request::request_info::RequestInfo;
 use crate::storage::Storage;
 use crate::storage::cache::index::IndexValue;
@@ -60,7 +61,7 @@ impl FlowControlFilter {
     /// Returns whether the request is subject to flow control.
     pub(crate) fn is_flow_controlled(&self, user: &User, info: &RequestInfo) -> bool {
         let is_reflection = |service: &str| service.starts_with("grpc.reflection.");
-        let is_api_request = info.front_end != "grpc"
+        let is_api_request = info.protocol == Protocol::Rest
             || attributes::has_attributes_in_body(info)
             || info.grpc_service().is_some_and(is_reflection);
         self.controller.settings.enabled
