@@ -1,15 +1,8 @@
-//! The handler chain. Every REST and gRPC request passes through these filters, in order:
+//! The handler chain, which every REST and gRPC request passes.
 //!
-//! 1. panic recovery, which returns 500 and keeps the connection open;
-//! 2. tracing, metrics and audit;
-//! 3. authentication;
-//! 4. the limit on requests in flight, the user's share of memory, and the arrival of a gRPC message;
-//! 5. impersonation;
-//! 6. the faults of chaos experiments and test suites, if they are enabled;
-//! 7. flow control (API Priority and Fairness);
-//! 8. the request timeout;
-//! 9. authorization;
-//! 10. the handler of the verb.
+//! [`HandlerChain::serve`] recovers from panics, and `with_observability` adds tracing, metrics and
+//! audit. Those two see every response. `run_filters` then lists, in order, everything that can
+//! reject or delay a request. The methods below it are its steps.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -17,6 +10,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use futures::FutureExt as _;
+use futures::future::Either;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use kontiki_base::Code;
 use kontiki_base::env::Env;
@@ -33,7 +27,7 @@ use super::flow_control::work_estimator::{FlowControlFilter, FlowPermit, is_heal
 use super::grpc_gzip;
 use super::handler::Handler;
 use super::impersonation::ImpersonationRequest;
-use super::max_in_flight::InFlightLimiter;
+use super::max_in_flight::{InFlightLimiter, Permit};
 use super::memory::{self, Connection};
 use crate::audit::backend::AuditBackend;
 use crate::authn::{Authenticator, credentials};
@@ -71,14 +65,18 @@ pub(crate) struct Peer {
     pub(crate) connection: Option<Arc<Connection>>,
 }
 
-/// What the filters up to impersonation have established about a request.
-struct Identified<'a> {
+/// What the filters share about one request.
+#[derive(Clone, Copy)]
+struct Context<'a> {
     peer: &'a Peer,
     meter: &'a Meter,
-    audit_context: &'a AuditRecorder,
-    caller: User,
-    /// The user that the caller acts as.
+    audit: &'a AuditRecorder,
+}
+
+/// A user whose request chaos experiments or seeded faults may hit.
+struct FaultTarget {
     user: User,
+    seeded: Option<SeededClient>,
 }
 
 /// The filters and handlers that all connections share.
@@ -100,6 +98,7 @@ pub(crate) struct HandlerChain<H> {
 }
 
 impl<H: Handler> HandlerChain<H> {
+    /// Serves a request. If that panics, returns 500 and keeps the connection open.
     pub(crate) async fn serve(
         self: Arc<Self>,
         peer: Arc<Peer>,
@@ -159,8 +158,15 @@ impl<H: Handler> HandlerChain<H> {
         );
         let accepts_gzip = compress::accepts_gzip(request.headers());
         let uses_grpc_gzip = protocol == Protocol::Grpc && grpc_gzip::is_used(request.headers());
-        // Boxed, because each wrapper would copy the handler's large state.
-        let response = Box::pin(self.with_filters(&peer, &meter, &audit_context, info, request));
+        let cx = Context {
+            peer: &peer,
+            meter: &meter,
+            audit: &audit_context,
+        };
+        // Boxed, because each wrapper would copy the handler's large state. A rejection is encoded
+        // within the audit context, which records it.
+        let response = Box::pin(self.run_filters(cx, info, request))
+            .map(|outcome| outcome.unwrap_or_else(|status| reject(protocol, &status)));
         let (response, waited) = audit_context
             .with_context(latency_tracker::measure(response))
             .instrument(span.clone())
@@ -184,179 +190,320 @@ impl<H: Handler> HandlerChain<H> {
         response.map(metered)
     }
 
-    /// Runs authentication, the in-flight limit and impersonation, and then the rest of the chain.
-    async fn with_filters(
+    /// Runs the filters in order, and then the handler. A filter that also acts on the response
+    /// takes the rest of the chain as a closure.
+    async fn run_filters(
         &self,
-        peer: &Peer,
-        meter: &Meter,
-        audit_context: &AuditRecorder,
+        cx: Context<'_>,
         info: RequestInfo,
         mut request: Request<Body>,
-    ) -> Response<Body> {
-        if let Err(status) = websocket::extract_bearer_token(request.headers_mut()) {
-            return reject(&info, &status);
-        }
-        let caller = match self
-            .authenticate(peer, request.headers(), request.uri().path())
+    ) -> Result<Response<Body>> {
+        let caller = &self.authenticate(cx, &info, &mut request).await?;
+        let _permit = self.limit_in_flight(cx, caller, &info)?;
+        let _inflight = self.metrics.track_inflight(&info.labels);
+        let _memory = self
+            .admit_memory(cx, caller, &info, &mut request)
             .await
-        {
+            .inspect_err(|status| self.record_termination(&info, status))?;
+        let user = self.impersonate(cx, caller, &info, &mut request).await?;
+        let target = self.fault_target(cx, &user, &info, request.headers());
+        self.with_faults(target, info, request, move |info, mut request| async move {
+            let seats = self
+                .wait_for_flow_control(cx, caller, &user, &info, &mut request)
+                .await
+                .inspect_err(|status| self.record_termination(&info, status))?;
+            cx.meter.pace().await;
+            let protocol = info.protocol;
+            let outcome = match protocol {
+                // The service authorizes the call, because its target is in the message.
+                Protocol::Grpc => self.call_grpc(cx, user, &info, request).await,
+                Protocol::Rest => {
+                    self.with_timeout(info, move |info| async move {
+                        self.authorize(&user, &info).await?;
+                        let addr = cx.peer.addr;
+                        Ok(self.handler.serve_rest(user, addr, info, request).await)
+                    })
+                    .await
+                }
+            };
+            let response = outcome.unwrap_or_else(|status| reject(protocol, &status));
+            Ok(seats.attach_to_response(&*self.env, response))
+        })
+        .await
+    }
+
+    fn record_termination(&self, info: &RequestInfo, status: &Status) {
+        self.metrics
+            .record_termination(&info.labels, status.http_code.into());
+    }
+
+    /// Returns the caller, and removes its credentials from the request.
+    async fn authenticate(
+        &self,
+        cx: Context<'_>,
+        info: &RequestInfo,
+        request: &mut Request<Body>,
+    ) -> Result<User> {
+        websocket::extract_bearer_token(request.headers_mut())?;
+        let verified = self.verify_credentials(cx.peer, request.headers(), request.uri().path());
+        let caller = match verified.await {
             Ok(caller) => caller,
             Err(status) => {
-                Box::pin(self.audit_unauthenticated(peer, meter, audit_context, &info, request))
-                    .await;
-                return reject(&info, &status);
+                Box::pin(self.audit_unauthenticated(cx, info, request)).await;
+                return Err(status);
             }
         };
         credentials::strip_credentials(request.headers_mut());
-        audit_context.set_user(&caller);
-        let Ok(_permit) = (!is_health_probe(&info))
-            .then(|| self.in_flight.try_acquire(&caller, peer.addr.ip()))
-            .transpose()
-        else {
+        cx.audit.set_user(&caller);
+        Ok(caller)
+    }
+
+    /// TLS verified the client certificate when the connection was opened, but it may have expired
+    /// since. In that case, or if it is revoked, only a token can authenticate the request.
+    async fn verify_credentials(
+        &self,
+        peer: &Peer,
+        headers: &HeaderMap,
+        path: &str,
+    ) -> Result<User> {
+        let seconds_left = peer.expires.map(|expiry| expiry - self.env.now_seconds());
+        if let Some(seconds) = seconds_left {
+            self.metrics.record_cert_expiry(seconds);
+        }
+        let expired = peer.is_revoked || seconds_left.is_some_and(|seconds| seconds < 0);
+        let user = self
+            .authenticator
+            .authenticate_request(peer.user.as_ref().filter(|_| !expired), headers, path)
+            .await?;
+        if expired && user == User::anonymous() {
+            Err(Status::unauthorized())
+        } else {
+            Ok(user)
+        }
+    }
+
+    /// A health probe needs no permit.
+    fn limit_in_flight(
+        &self,
+        cx: Context<'_>,
+        caller: &User,
+        info: &RequestInfo,
+    ) -> Result<Option<Permit<'_>>> {
+        if is_health_probe(info) {
+            return Ok(None);
+        }
+        let Ok(permit) = self.in_flight.try_acquire(caller, cx.peer.addr.ip()) else {
+            let status = Status::too_many_requests("Too many requests, please try again later.", 1);
             self.metrics.rejected.inc();
-            self.metrics.record_termination(&info.labels, 429);
-            return reject(
-                &info,
-                &Status::too_many_requests("Too many requests, please try again later.", 1),
-            );
+            self.record_termination(info, &status);
+            return Err(status);
         };
-        let _inflight = self.metrics.track_inflight(&info.labels);
-        let _memory = match self
-            .admit_memory(peer, meter, &caller, &info, &mut request)
-            .await
+        Ok(Some(permit))
+    }
+
+    /// Charges a request to its caller, and waits for its gRPC message. A health probe is free.
+    async fn admit_memory(
+        &self,
+        Context { peer, meter, .. }: Context<'_>,
+        caller: &User,
+        info: &RequestInfo,
+        request: &mut Request<Body>,
+    ) -> Result<Option<Charge>> {
+        if is_health_probe(info) {
+            *request.body_mut() = Body::empty();
+            return Ok(None);
+        }
+        let holder = memory::holder_of(caller, peer.addr.ip());
+        if let Some(connection) = peer
+            .connection
+            .as_ref()
+            .filter(|_| caller.in_group("system:authenticated"))
         {
-            Ok(memory) => memory,
-            Err(status) => {
-                self.metrics
-                    .record_termination(&info.labels, status.http_code.into());
-                return reject(&info, &status);
-            }
-        };
-        let user = match self
-            .impersonate(&caller, audit_context, &info, &mut request)
-            .await
-        {
+            connection.charge_to(&holder);
+        }
+        meter.assign(&holder);
+        let handler = memory::admit(meter, info, request)?;
+        if info.protocol == Protocol::Grpc {
+            let receiving = memory::receive_grpc(meter, caller, holder.class, info, request);
+            self.with_read_timeout(receiving).await?;
+        }
+        meter.pace().await;
+        Ok(Some(handler))
+    }
+
+    /// Returns the user that the request acts as, and charges the request to that user.
+    async fn impersonate(
+        &self,
+        cx: Context<'_>,
+        caller: &User,
+        info: &RequestInfo,
+        request: &mut Request<Body>,
+    ) -> Result<User> {
+        let user = match self.check_impersonation(cx, caller, info, request).await {
             Ok(user) => user,
             Err(status) => {
-                Box::pin(self.audit_refused(audit_context, &info, request)).await;
-                return reject(&info, &status);
+                Box::pin(self.audit_refused(cx, info, request)).await;
+                return Err(status);
             }
         };
-        if *accountable_user(&caller, &user) != caller {
-            meter.assign(&memory::holder_of(&user, peer.addr.ip()));
+        if accountable_user(caller, &user) != caller {
+            cx.meter
+                .assign(&memory::holder_of(&user, cx.peer.addr.ip()));
         }
         // If the request is proxied, the backend would treat these headers as impersonation by the
         // API server itself.
         remove_headers_with_prefix(request.headers_mut(), "impersonate-");
-        let seeded = self
-            .seeded_faults
-            .as_ref()
-            .filter(|_| peer.connection.is_some())
-            .and_then(|faults| faults.for_client(&self.env, &user.name, request.headers()));
-        let has_faults = seeded.is_some()
-            || (self.enable_experiments && may_be_hit(&self.fault_leases, &user, &info));
-        let identified = Identified {
-            peer,
-            meter,
-            audit_context,
-            caller,
-            user,
+        Ok(user)
+    }
+
+    /// Returns the caller, or the impersonated user if the caller is allowed to impersonate.
+    async fn check_impersonation(
+        &self,
+        cx: Context<'_>,
+        caller: &User,
+        info: &RequestInfo,
+        request: &mut Request<Body>,
+    ) -> Result<User> {
+        let Some(requested) = ImpersonationRequest::from_headers(request.headers())? else {
+            return Ok(caller.clone());
         };
-        if has_faults {
-            Box::pin(self.with_faults(seeded, identified, info, request)).await
+        let checks = Checks::new(&self.authorizer);
+        let authorizer =
+            |verb: &str, target: authz::Target<'_>| checks.decide(caller, verb, target);
+        // Constrained impersonation depends on the verb and target, which for gRPC are in the
+        // message.
+        let is_constrained = checks.run(|_| requested.has_constrained_mode(caller, &authorizer));
+        let all_attributes = if is_constrained.await? {
+            self.request_attributes(info, request).await?
         } else {
-            self.with_flow_control(identified, info, request).await
+            vec![RequestAttributes::from_request_info(info)]
+        };
+        let actions: Vec<_> = all_attributes
+            .iter()
+            .map(|attributes| (attributes.verb.as_str(), attributes.target()))
+            .collect();
+        let granted = checks
+            .run(|_| requested.clone().authorize(caller, &actions, &authorizer))
+            .await??;
+        if let Some(verb) = &granted.constraint {
+            cx.audit.set_impersonation_constraint(verb);
         }
+        Ok(granted.user)
     }
 
     /// Reads the target of a refused gRPC call from its message, because the audit policy selects
     /// events by it. If the message is unreadable, the call's method stays its target.
     async fn audit_refused(
         &self,
-        audit_context: &AuditRecorder,
+        cx: Context<'_>,
         info: &RequestInfo,
-        mut request: Request<Body>,
+        request: &mut Request<Body>,
     ) {
         if self.audit.is_some()
-            && let Ok(actions) = self.request_attributes(info, &mut request).await
+            && let Ok(actions) = self.request_attributes(info, request).await
         {
-            audit_context.set_attributes(actions);
+            cx.audit.set_attributes(actions);
         }
     }
 
     /// Like [`Self::audit_refused`], but the caller counts as anonymous.
     async fn audit_unauthenticated(
         &self,
-        peer: &Peer,
-        meter: &Meter,
-        audit_context: &AuditRecorder,
+        cx: Context<'_>,
         info: &RequestInfo,
-        mut request: Request<Body>,
+        request: &mut Request<Body>,
     ) {
         if self.audit.is_none() || !attributes::has_attributes_in_body(info) {
             return;
         }
         let anonymous = User::anonymous();
-        let Ok(_permit) = self.in_flight.try_acquire(&anonymous, peer.addr.ip()) else {
+        let Ok(_permit) = self.in_flight.try_acquire(&anonymous, cx.peer.addr.ip()) else {
             return;
         };
-        if let Ok(_memory) = self
-            .admit_memory(peer, meter, &anonymous, info, &mut request)
-            .await
-        {
-            self.audit_refused(audit_context, info, request).await;
+        if let Ok(_memory) = self.admit_memory(cx, &anonymous, info, request).await {
+            self.audit_refused(cx, info, request).await;
         }
     }
 
-    /// Serves a request for a fault's lease, or applies the user's faults to the rest of the chain.
-    async fn with_faults(
+    /// Returns `None` if no fault concerns the request.
+    fn fault_target(
         &self,
-        seeded: Option<SeededClient>,
-        identified: Identified<'_>,
+        cx: Context<'_>,
+        user: &User,
+        info: &RequestInfo,
+        headers: &HeaderMap,
+    ) -> Option<FaultTarget> {
+        let seeded = self
+            .seeded_faults
+            .as_ref()
+            .filter(|_| cx.peer.connection.is_some())
+            .and_then(|faults| faults.for_client(&self.env, &user.name, headers));
+        let has_faults = seeded.is_some()
+            || (self.enable_experiments && may_be_hit(&self.fault_leases, user, info));
+        has_faults.then(|| FaultTarget {
+            user: user.clone(),
+            seeded,
+        })
+    }
+
+    /// Runs `next`, under the faults of `target` if there is one. Only then is the future boxed.
+    fn with_faults<F: Future<Output = Result<Response<Body>>>>(
+        &self,
+        target: Option<FaultTarget>,
+        info: RequestInfo,
+        request: Request<Body>,
+        next: impl FnOnce(RequestInfo, Request<Body>) -> F,
+    ) -> impl Future<Output = F::Output> {
+        match target {
+            None => Either::Left(next(info, request)),
+            Some(target) => {
+                Either::Right(Box::pin(self.inject_faults(target, info, request, next)))
+            }
+        }
+    }
+
+    /// Serves a request for a fault's lease, or applies the user's faults to `next`.
+    async fn inject_faults<F: Future<Output = Result<Response<Body>>>>(
+        &self,
+        FaultTarget { user, seeded }: FaultTarget,
         mut info: RequestInfo,
         mut request: Request<Body>,
-    ) -> Response<Body> {
-        let user = identified.user.clone();
+        next: impl FnOnce(RequestInfo, Request<Body>) -> F,
+    ) -> Result<Response<Body>> {
         let leases = &self.fault_leases;
         if let Some(id) = faults::lease_id(&info).filter(|_| self.enable_experiments) {
             let revision = self.storage.watch_cache.applied_revision();
-            let response = faults::serve_lease(leases, &user, id, revision, request).await;
-            return response.unwrap_or_else(|status| error_response(&status));
+            return faults::serve_lease(leases, &user, id, revision, request).await;
         }
         let protocol = info.protocol;
-        let actions = match self.request_attributes(&info, &mut request).await {
-            Ok(actions) => actions,
-            Err(status) => return reject(&info, &status),
-        };
+        let actions = self.request_attributes(&info, &mut request).await?;
         let Some(call) = faults::to_call(&info, &actions) else {
-            return self.with_flow_control(identified, info, request).await;
+            return next(info, request).await;
         };
         let mut injection = Injection::new(leases, &user, seeded.as_ref(), call);
         let prepared = self
             .inject_before_execution(&mut injection, &user, &actions[0], &mut info, &mut request)
             .await;
-        let response = match prepared {
+        let outcome = match prepared {
             Ok(()) => {
-                let served = self.with_flow_control(identified, info, request);
                 crate::faults::watch::scope(
                     Arc::clone(leases),
                     user.name.clone(),
                     seeded.clone(),
-                    served,
+                    next(info, request),
                 )
                 .await
             }
-            Err(status) => reject_in(protocol, &status),
+            Err(status) => Err(status),
         };
+        let response = outcome.unwrap_or_else(|status| reject(protocol, &status));
         let code = response_code(protocol, &response);
         let has_succeeded = match protocol {
             Protocol::Rest => code < 300,
             Protocol::Grpc => code == 0,
         };
-        match injection.finish(code, has_succeeded).await {
-            Ok(()) => response,
-            Err(status) => reject_in(protocol, &status),
-        }
+        injection.finish(code, has_succeeded).await?;
+        Ok(response)
     }
 
     /// Fails if the request must not be executed.
@@ -390,122 +537,88 @@ impl<H: Handler> HandlerChain<H> {
         injection.record_revision(&self.storage).await
     }
 
-    /// Runs flow control, and then the rest of the chain.
-    async fn with_flow_control(
+    /// Determines the request's attributes, records them for audit, and waits for flow control to
+    /// admit it. `user` is the user that the caller acts as.
+    async fn wait_for_flow_control(
         &self,
-        identified: Identified<'_>,
-        info: RequestInfo,
-        mut request: Request<Body>,
-    ) -> Response<Body> {
-        let Identified {
-            peer,
-            meter,
-            audit_context,
-            caller,
-            user,
-        } = identified;
-        match self
-            .wait_for_flow_control(&caller, &user, audit_context, &info, &mut request)
+        cx: Context<'_>,
+        caller: &User,
+        user: &User,
+        info: &RequestInfo,
+        request: &mut Request<Body>,
+    ) -> Result<FlowPermit> {
+        let flow_user = accountable_user(caller, user);
+        if info.protocol == Protocol::Grpc
+            && self.audit.is_none()
+            && !self.flow_control.is_flow_controlled(flow_user, info)
+        {
+            return Ok(FlowPermit::default());
+        }
+        let actions = self.request_attributes(info, request).await?;
+        if let Some(event) = cx.audit.record_request(user, &actions, request)
+            && let Some(audit) = &self.audit
+        {
+            Box::pin(audit.wait_until_logged(event)).await?;
+        }
+        let _wait = Wait::begin(&*self.env);
+        self.flow_control
+            .acquire_seats(flow_user, info, &actions)
             .await
-        {
-            Ok(seats) => {
-                meter.pace().await;
-                let response = self.with_timeout(user, peer, info, request).await;
-                seats.attach_to_response(&*self.env, response)
-            }
-            Err(status) => {
-                self.metrics
-                    .record_termination(&info.labels, status.http_code.into());
-                reject(&info, &status)
-            }
-        }
     }
 
-    /// Authenticates the request. TLS verified the client certificate when the connection was
-    /// opened, but it may have expired since. In that case, or if it is revoked, only a token can
-    /// authenticate the request.
-    async fn authenticate(&self, peer: &Peer, headers: &HeaderMap, path: &str) -> Result<User> {
-        let seconds_left = peer.expires.map(|expiry| expiry - self.env.now_seconds());
-        if let Some(seconds) = seconds_left {
-            self.metrics.record_cert_expiry(seconds);
-        }
-        let expired = peer.is_revoked || seconds_left.is_some_and(|seconds| seconds < 0);
-        let user = self
-            .authenticator
-            .authenticate_request(peer.user.as_ref().filter(|_| !expired), headers, path)
-            .await?;
-        if expired && user == User::anonymous() {
-            Err(Status::unauthorized())
-        } else {
-            Ok(user)
-        }
-    }
-
-    /// Returns the user that the request acts as: the caller, or the impersonated user if the
-    /// caller is allowed to impersonate.
-    async fn impersonate(
+    async fn call_grpc(
         &self,
-        caller: &User,
-        audit_context: &AuditRecorder,
+        cx: Context<'_>,
+        user: User,
         info: &RequestInfo,
-        request: &mut Request<Body>,
-    ) -> Result<User> {
-        let Some(requested) = ImpersonationRequest::from_headers(request.headers())? else {
-            return Ok(caller.clone());
-        };
-        let checks = Checks::new(&self.authorizer);
-        let authorizer =
-            |verb: &str, target: authz::Target<'_>| checks.decide(caller, verb, target);
-        // Constrained impersonation depends on the verb and target, which for gRPC are in the
-        // message.
-        let is_constrained = checks.run(|_| requested.has_constrained_mode(caller, &authorizer));
-        let all_attributes = if is_constrained.await? {
-            self.request_attributes(info, request).await?
-        } else {
-            vec![RequestAttributes::from_request_info(info)]
-        };
-        let actions: Vec<_> = all_attributes
-            .iter()
-            .map(|attributes| (attributes.verb.as_str(), attributes.target()))
-            .collect();
-        let granted = checks
-            .run(|_| requested.clone().authorize(caller, &actions, &authorizer))
-            .await??;
-        if let Some(verb) = &granted.constraint {
-            audit_context.set_impersonation_constraint(verb);
+        mut request: Request<Body>,
+    ) -> Result<Response<Body>> {
+        // The other gRPC services wait for their first message before they authorize the caller.
+        let needs_deadline =
+            !attributes::has_attributes_in_body(info) && !user.in_group("system:masters");
+        let extensions = request.extensions_mut();
+        extensions.insert(Caller(user));
+        extensions.insert(PeerAddr(cx.peer.addr));
+        if let Some(method) = &info.typed {
+            extensions.insert(method.clone());
         }
-        Ok(granted.user)
+        let call = async { Ok(self.handler.serve_grpc(request).await) };
+        if needs_deadline {
+            self.with_read_timeout(call).await
+        } else {
+            call.await
+        }
     }
 
-    /// Charges a request to its caller, and waits for its gRPC message. A health probe is free.
-    async fn admit_memory(
+    /// Runs `next` within the timeout of a REST request, unless the request is long-running.
+    async fn with_timeout<F: Future<Output = Result<Response<Body>>>>(
         &self,
-        peer: &Peer,
-        meter: &Meter,
-        caller: &User,
-        info: &RequestInfo,
-        request: &mut Request<Body>,
-    ) -> Result<Option<Charge>> {
-        if is_health_probe(info) {
-            *request.body_mut() = Body::empty();
-            return Ok(None);
+        info: RequestInfo,
+        next: impl FnOnce(RequestInfo) -> F,
+    ) -> Result<Response<Body>> {
+        let Some(limit) = info.timeout()? else {
+            return next(info).await;
+        };
+        let labels = info.labels.clone();
+        let handler = next(info);
+        tokio::select! {
+            outcome = handler => outcome,
+            () = self.env.sleep(limit) => {
+                self.metrics.record_termination(&labels, 504);
+                let details = Details {
+                    retry_after_seconds: 1,
+                    ..Details::default()
+                };
+                let message = "Timeout: request did not complete within the allotted timeout";
+                Err(Status::new(Code::Timeout, message).with_details(details))
+            }
         }
-        let holder = memory::holder_of(caller, peer.addr.ip());
-        if let Some(connection) = peer
-            .connection
-            .as_ref()
-            .filter(|_| caller.in_group("system:authenticated"))
-        {
-            connection.charge_to(&holder);
-        }
-        meter.assign(&holder);
-        let handler = memory::admit(meter, info, request)?;
-        if info.protocol == Protocol::Grpc {
-            let receiving = memory::receive_grpc(meter, caller, holder.class, info, request);
-            self.with_read_timeout(receiving).await?;
-        }
-        meter.pace().await;
-        Ok(Some(handler))
+    }
+
+    async fn authorize(&self, user: &User, info: &RequestInfo) -> Result<()> {
+        self.authorizer
+            .check_access(user, info.verb(), info.target(), AccessDetails::of(info))
+            .await
     }
 
     async fn with_read_timeout<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
@@ -534,109 +647,6 @@ impl<H: Handler> HandlerChain<H> {
         }
         Ok(actions)
     }
-
-    /// Determines the request's attributes, records them for audit, and waits for flow control to
-    /// admit it. `user` is the user that the caller acts as.
-    async fn wait_for_flow_control(
-        &self,
-        caller: &User,
-        user: &User,
-        audit_context: &AuditRecorder,
-        info: &RequestInfo,
-        request: &mut Request<Body>,
-    ) -> Result<FlowPermit> {
-        let flow_user = accountable_user(caller, user);
-        if info.protocol == Protocol::Grpc
-            && self.audit.is_none()
-            && !self.flow_control.is_flow_controlled(flow_user, info)
-        {
-            return Ok(FlowPermit::default());
-        }
-        let actions = self.request_attributes(info, request).await?;
-        if let Some(event) = audit_context.record_request(user, &actions, request)
-            && let Some(audit) = &self.audit
-        {
-            Box::pin(audit.wait_until_logged(event)).await?;
-        }
-        let _wait = Wait::begin(&*self.env);
-        self.flow_control
-            .acquire_seats(flow_user, info, &actions)
-            .await
-    }
-
-    async fn with_timeout(
-        &self,
-        user: User,
-        peer: &Peer,
-        info: RequestInfo,
-        mut request: Request<Body>,
-    ) -> Response<Body> {
-        if info.protocol == Protocol::Grpc {
-            // The other gRPC services wait for their first message before they authorize the
-            // caller.
-            let needs_deadline =
-                !attributes::has_attributes_in_body(&info) && !user.in_group("system:masters");
-            let extensions = request.extensions_mut();
-            extensions.insert(Caller(user));
-            extensions.insert(PeerAddr(peer.addr));
-            if let Some(method) = &info.typed {
-                extensions.insert(method.clone());
-            }
-            let call = async { Ok(self.handler.serve_grpc(request).await) };
-            let response = if needs_deadline {
-                self.with_read_timeout(call).await
-            } else {
-                call.await
-            };
-            return response.unwrap_or_else(|status| reject(&info, &status));
-        }
-        let timeout = match info.timeout() {
-            Ok(timeout) => timeout,
-            Err(status) => return error_response(&status),
-        };
-        let env = self.env.clone();
-        let labels = info.labels.clone();
-        let handler = self.authorize_and_dispatch(user, peer.addr, info, request);
-        match timeout {
-            None => handler.await,
-            Some(limit) => tokio::select! {
-                response = handler => response,
-                () = env.sleep(limit) => {
-                    self.metrics.record_termination(&labels, 504);
-                    let details = Details {
-                        retry_after_seconds: 1,
-                        ..Details::default()
-                    };
-                    error_response(
-                        &Status::new(
-                            Code::Timeout,
-                            "Timeout: request did not complete within the allotted timeout",
-                        )
-                        .with_details(details),
-                    )
-                }
-            },
-        }
-    }
-
-    async fn authorize_and_dispatch(
-        &self,
-        user: User,
-        peer_addr: SocketAddr,
-        info: RequestInfo,
-        request: Request<Body>,
-    ) -> Response<Body> {
-        if let Err(status) = self
-            .authorizer
-            .check_access(&user, info.verb(), info.target(), AccessDetails::of(&info))
-            .await
-        {
-            return error_response(&status);
-        }
-        self.handler
-            .serve_rest(user, peer_addr, info, request)
-            .await
-    }
 }
 
 /// Returns whether a request concerns the faults of experiments. Any watch may be hit later.
@@ -647,11 +657,7 @@ fn may_be_hit(leases: &FaultLeases, user: &User, info: &RequestInfo) -> bool {
 }
 
 /// Returns an error response in the protocol of the request.
-fn reject(info: &RequestInfo, status: &Status) -> Response<Body> {
-    reject_in(info.protocol, status)
-}
-
-fn reject_in(protocol: Protocol, status: &Status) -> Response<Body> {
+fn reject(protocol: Protocol, status: &Status) -> Response<Body> {
     match protocol {
         Protocol::Rest => error_response(status),
         Protocol::Grpc => to_tonic(status).into_http(),
