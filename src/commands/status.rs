@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_base::problem::Cause;
 use kontiki_client::kube::StatusError;
 use kontiki_cluster::cli::{OutputArgs, format_table, json_alias, print_json};
 use kontiki_control::plural::counted;
@@ -64,7 +65,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<()> {
                 args.cluster.data_dir().join("log").display()
             );
             let description = format!("{} has not registered", missing.name);
-            let problem = Problem::new(&missing.name, "node", description, remedy);
+            let problem = Problem::new(&missing.name, Cause::Node, description, remedy);
             report.problems.push(problem);
         }
     }
@@ -117,7 +118,7 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
             &BTreeMap::new(),
         );
     }
-    let has_quorum = report.problems.iter().all(|p| p.cause != report::NO_QUORUM);
+    let has_quorum = report.problems.iter().all(|p| p.cause != Cause::NoQuorum);
     print_table(
         "NODE READY ADDRESS CPU MEMORY VERSION",
         report.nodes.iter().map(|node| node_row(node, has_quorum)),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use kontiki_base::object::ObjectKey;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_control::autoscale::hpa::Journal;
 use kontiki_proto::dependency::DependencyHealth;
 use parking_lot::{Mutex, MutexGuard};
@@ -33,7 +33,7 @@ impl AutoscalerState {
     pub fn problems(&self) -> Vec<Problem> {
         let problem = self.provider_health.failure().map(|failure| {
             Problem::new(
-                "autoscaler-provider",
+                Cause::AutoscalerProvider,
                 format!("cannot get the node groups from the autoscaler's provider: {failure}"),
                 "check the provider and its log; nodes are not scaled until it answers",
             )

@@ -26,7 +26,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use kontiki_base::Revision;
 use kontiki_base::env::Env;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{self, Problem};
 use kontiki_client::events::Recorder;
 use kontiki_control::cluster_state::ObjectId;
 use kontiki_control::plan::{EventType, Regarding};
@@ -215,7 +215,7 @@ impl Containment {
             count => format!(" and {count} more"),
         };
         vec![Problem::new(
-            "quarantine",
+            problem::Cause::Quarantine,
             format!(
                 "has quarantined {work}{others}: the reconcile {}",
                 describe(cause)

@@ -49,7 +49,7 @@ async fn panics_in_controllers_and_the_scheduler_cost_only_their_objects() {
     for name in ["bad-0", "bad-4", "bad-pod"] {
         eventually(name, || has_warning(&fake, name, "ReconcilePanicked")).await;
     }
-    assert_eq!(containment.problems()[0].cause, "quarantine");
+    assert_eq!(containment.problems()[0].cause.name(), "quarantine");
     fake.create(deployment(2));
     eventually("the Deployment is available", || {
         available_replicas(&fake) == 2

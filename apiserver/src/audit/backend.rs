@@ -10,7 +10,7 @@ use crate::error::ConfigError;
 use crate::util::config_file;
 use bytes::Bytes;
 use kontiki_base::env::Env;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::line_writer::{LineWriter, Ticket, WriteFailure};
 use kontiki_registry::audit::Policy;
 use kontiki_registry::status::Status;
@@ -166,7 +166,7 @@ impl AuditBackend {
             .and_then(LineWriter::failure)
             .map(|failure| {
                 Problem::new(
-                    "audit-log",
+                    Cause::AuditLog,
                     format!("cannot write its audit log: {failure}"),
                     "check the disk or the reader of --audit-log-path; events are dropped once the \
                  buffer is full",

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use kontiki_base::env::Env;
 use kontiki_base::limits;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::dependency::DependencyHealth;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -87,7 +87,7 @@ impl AuditWebhook {
     pub(super) fn problem(&self) -> Option<Problem> {
         let failure = self.health.failure()?;
         Some(Problem::new(
-            "audit-webhook",
+            Cause::AuditWebhook,
             format!("cannot send events to the audit webhook: {failure}"),
             "check the webhook and the network path to it; events are dropped once the buffer is \
              full",

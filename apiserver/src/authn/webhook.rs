@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::limits;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::dependency::DependencyHealth;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::{list_at, str_at};
@@ -92,7 +92,7 @@ impl TokenWebhook {
     pub(crate) fn problem(&self) -> Option<Problem> {
         let failure = self.health.failure()?;
         Some(Problem::new(
-            "token-webhook",
+            Cause::TokenWebhook,
             format!("cannot call the token webhook: {failure}"),
             "check the webhook and the network path to it; its users cannot authenticate",
         ))

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_base::env::{Env, MonoTime};
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::dependency::DependencyHealth;
 use kontiki_registry::authz::{Target, User};
 use kontiki_registry::cel::Program;
@@ -101,7 +101,7 @@ impl Webhook {
     pub(super) fn problem(&self) -> Option<Problem> {
         let failure = self.health.failure()?;
         Some(Problem::new(
-            "authorization-webhook",
+            Cause::AuthorizationWebhook,
             format!(
                 "cannot call the authorization webhook {}: {failure}",
                 self.options.name

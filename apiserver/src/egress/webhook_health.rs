@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 use kontiki_registry::resource_type::ResourceType;
 use parking_lot::{Mutex, MutexGuard};
@@ -108,7 +108,7 @@ impl WebhookHealth {
 fn probe_problem(name: &str, error: &ConnectionError) -> Problem {
     match error {
         ConnectionError::Lookup { reason, .. } => Problem::new(
-            "dns",
+            Cause::Dns,
             format!("cannot resolve the host name of the {name}: {reason}"),
             "check the resolvers in its /etc/resolv.conf, and that the name exists",
         ),
@@ -118,7 +118,7 @@ fn probe_problem(name: &str, error: &ConnectionError) -> Problem {
 
 fn problem(description: String) -> Problem {
     let remedy = "check the webhook and the network path to it, or delete its configuration";
-    Problem::new("webhook", description, remedy)
+    Problem::new(Cause::Webhook, description, remedy)
 }
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
         let health = WebhookHealth::default();
         health.set_probes(errors.map(|(name, e)| (name.into(), Some(e))).into());
         let causes = Vec::from_iter(health.unreachable().into_values().map(|p| p.cause));
-        assert_eq!(causes, ["dns", "webhook"]);
+        assert_eq!(causes, [Cause::Dns, Cause::Webhook]);
     }
 
     #[tokio::test(start_paused = true)]

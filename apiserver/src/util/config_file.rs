@@ -2,7 +2,7 @@
 
 use super::blocking::BlockingCalls;
 use crate::error::ConfigError;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::dependency::DependencyHealth;
 use kontiki_proto::settings_file;
 use kontiki_tree::Value;
@@ -60,7 +60,7 @@ impl ReloadedFile {
     pub(crate) fn problem(&self) -> Option<Problem> {
         let failure = self.health.failure()?;
         Some(Problem::new(
-            "config-file",
+            Cause::ConfigFile,
             format!("cannot reload {}: {failure}", self.path.display()),
             "repair the file or its file system; the previous configuration stays in use",
         ))

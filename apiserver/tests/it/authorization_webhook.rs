@@ -184,7 +184,10 @@ async fn hung_webhook_is_reported_and_can_be_bypassed_by_a_reload() {
         "no answer within 50ms",
     );
     assert_eq!(server.get(SECRETS).await.0, 200);
-    assert_eq!(server.handle.problems()[0].cause, "authorization-webhook");
+    assert_eq!(
+        server.handle.problems()[0].cause.name(),
+        "authorization-webhook"
+    );
 
     configuration["authorizers"][0]["webhook"]["failurePolicy"] = json!("NoOpinion");
     std::fs::write(&file, configuration.to_string()).unwrap();

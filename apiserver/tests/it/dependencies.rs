@@ -29,7 +29,7 @@ const AUDIT_SECRETS: &str = " [{level: Metadata, resources: [{resources: [secret
 async fn wait_for_causes(server: &Server, expected: &[&str]) {
     eventually(&format!("the problems {expected:?}"), async || {
         let problems = server.handle.problems();
-        let mut causes = Vec::from_iter(problems.iter().map(|problem| problem.cause));
+        let mut causes = Vec::from_iter(problems.iter().map(|problem| problem.cause.name()));
         causes.sort_unstable();
         causes == expected
     })

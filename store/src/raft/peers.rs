@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::{LogPos, MemberId};
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use openraft::raft::VoteRequest;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -283,20 +283,20 @@ impl Peers {
         let mut problems = Vec::new();
         if state.rolled_back_at.is_some() {
             problems.push(Problem::new(
-                "rolled-back",
+                Cause::RolledBack,
                 "runs from an older copy of its data, and does not vote until it has caught up",
                 "start the other servers, so that it can catch up from a leader",
             ));
         } else if is_recent(state.caught_up_at) {
             problems.push(Problem::new(
-                "rolled-back",
+                Cause::RolledBack,
                 "was running from an older copy of its data, and has caught up",
                 "if nobody restored a snapshot of this machine, check whether its disk loses writes",
             ));
         }
         if is_recent(state.copy_seen_at) {
             problems.push(Problem::new(
-                "duplicate-member",
+                Cause::DuplicateMember,
                 "has a copy that was started on another machine, and was refused",
                 "stop the service on the cloned machine, and delete its data directory",
             ));

@@ -321,7 +321,7 @@ async fn full_store_accepts_a_delete_together_with_its_bookkeeping() {
     wait_for_put_result(&*kv, &Err(KvError::NoSpace)).await;
     let alarms = store.service().quota.alarms();
     assert!(store.service().is_short_of_space());
-    assert_eq!(store.service().problems()[0].cause, "disk-full");
+    assert_eq!(store.service().problems()[0].cause.name(), "disk-full");
 
     let delete = Op::Delete(DeleteReq {
         range: KeyRange::single("object"),

@@ -11,7 +11,7 @@ use kontiki_apiserver::CaKeyCipher;
 use kontiki_base::Revision;
 use kontiki_base::format::CLUSTER_KEY_FORMAT;
 use kontiki_base::kv::KvError;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::machine::cluster_key_change::Action;
 use kontiki_proto::machine::{ClusterKeyChange, ClusterKeyStatus};
 use kontiki_store::config::SnapshotVeto;
@@ -28,8 +28,6 @@ use super::{data_format, key_store};
 use crate::pki::cluster_key::{KeyRecord, KeySet};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The cause of this module's problems in `kontiki status`.
-const CAUSE: &str = "cluster-key";
 
 /// Keeps clients from saving a snapshot that the operator may be unable to open.
 pub const SNAPSHOT_VETO: SnapshotVeto = SnapshotVeto {
@@ -167,7 +165,7 @@ pub async fn problem(store: &Arc<Service>) -> Result<Option<Problem>, KvError> {
             "once all servers are upgraded and you will not roll back, run `kontiki key enable`",
         ),
     };
-    Ok(Some(Problem::new(CAUSE, description, remedy)))
+    Ok(Some(Problem::new(Cause::ClusterKey, description, remedy)))
 }
 
 /// Returns the keys for a joining member, as JSON. `format` is the newest that it reads.

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use kontiki_base::env::{Env, MonoTime};
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dependency::DependencyHealth;
 use kontiki_proto::dial::DialOptions;
@@ -287,7 +287,7 @@ impl OidcAuthenticator {
     pub(crate) fn problem(&self) -> Option<Problem> {
         let failure = self.health.failure()?;
         Some(Problem::new(
-            "oidc",
+            Cause::Oidc,
             format!(
                 "cannot fetch the keys of the OIDC issuer {}: {failure}",
                 self.issuer()

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kontiki_base::env::Env;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_registry::aggregation::{self, RemoteApi};
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 use parking_lot::RwLock;
@@ -59,7 +59,7 @@ impl Aggregator {
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let problem = |AggregatedApi { name, .. }: &AggregatedApi| {
             Problem::new(
-                "aggregated-api",
+                Cause::AggregatedApi,
                 format!("cannot reach the aggregated API {name}"),
                 format!("see `kubectl describe apiservice {name}`, and repair or delete it"),
             )

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kontiki_base::kv::{KeyValue, KvError, PutReq};
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::dependency::DependencyHealth;
 use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -168,7 +168,7 @@ impl Keyring {
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
         let kms = self.kms_health.failure().map(|failure| {
             Problem::new(
-                "kms",
+                Cause::Kms,
                 format!("cannot use its KMS plugin: {failure}"),
                 "repair the plugin before any server restarts; until then, cached keys stay in use",
             )

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use kontiki_base::ids::MemberId;
 use kontiki_base::mutant;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_cluster::config::settings;
 use kontiki_proto::store::{self as pb, Impact};
 
-use super::problem::{self, about, affecting};
+use super::problem::{about, affecting};
 
 /// Two clocks disagree if they differ by more than this.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 30_000;
@@ -72,7 +72,7 @@ fn clock_problem(member: &Member, members: &[Member], voters: usize) -> Option<p
         / 1_000;
     let direction = if seconds > 0 { "ahead of" } else { "behind" };
     let problem = Problem::new(
-        problem::CLOCK,
+        Cause::Clock,
         format!(
             "has a clock that is {} s {direction} the other servers",
             seconds.unsigned_abs()
@@ -148,7 +148,7 @@ impl<'a> Reachability<'a> {
         let error = errors.find(|error| !error.is_empty())?;
         let problem = match self.port {
             Port::Api => Problem::new(
-                problem::API_UNREACHABLE,
+                Cause::ApiUnreachable,
                 format!(
                     "does not answer its peers at {}: {error}",
                     member.report.api_url
@@ -156,7 +156,7 @@ impl<'a> Reachability<'a> {
                 "check its firewall and its log",
             ),
             Port::Peer => Problem::new(
-                problem::UNREACHABLE,
+                Cause::Unreachable,
                 format!("accepts no new connections on its peer port: {error}"),
                 "check its firewall and its log",
             ),
@@ -184,7 +184,7 @@ impl<'a> Reachability<'a> {
             Port::Peer => "peer port",
         };
         let problem = Problem::new(
-            problem::CANNOT_REACH_PEERS,
+            Cause::CannotReachPeers,
             format!(
                 "cannot connect to the {port} of {}: {error}",
                 names.join(", ")
@@ -210,7 +210,7 @@ fn settings_problems(member: &Member, members: &[Member]) -> Vec<pb::Problem> {
             !settings::agree(own, setting) && support(setting, &all) >= support(own, &all)
         })?;
         let problem = Problem::new(
-            problem::SETTINGS,
+            Cause::Settings,
             settings::describe_difference(own, setting, &other.name),
             "give all servers the same setting",
         );
@@ -233,7 +233,7 @@ fn settings_problems(member: &Member, members: &[Member]) -> Vec<pb::Problem> {
 fn support(setting: &pb::Setting, all: &[(&Member, &pb::Setting)]) -> (usize, usize) {
     let can_read = |member: &Member| {
         let mut problems = member.report.problems.iter();
-        problems.all(|problem| problem.cause != problem::STORED_DATA)
+        problems.all(|problem| problem.cause != Cause::StoredData)
     };
     let none_can_read = !all.iter().any(|(member, _)| can_read(member));
     let others = || {

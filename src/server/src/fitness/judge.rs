@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
+use kontiki_base::problem::Cause;
 use kontiki_cluster::config::settings;
 use kontiki_proto::store::{Impact, Problem};
-use nix::errno::Errno;
 
 use super::assess::Member;
-use super::problem;
+use super::problem::{self, Class};
 
 /// The time between a server's first two transfers. It doubles while they keep coming.
 const MIN_TRANSFER_COOLDOWN: Duration = Duration::from_secs(10);
@@ -87,7 +87,7 @@ fn compare<'a>(
 
 /// Returns the problem with the worst impact. Of those, a root cause is preferred.
 fn worst(problems: &[&Problem]) -> Option<Problem> {
-    let rank = |p: &&&Problem| (p.impact(), problem::ROOT_CAUSES.contains(&p.cause.as_str()));
+    let rank = |p: &&&Problem| (p.impact(), Class::of(p) == Class::RootCause);
     problems.iter().rev().max_by_key(rank).map(|p| (*p).clone())
 }
 
@@ -162,7 +162,7 @@ impl Judge {
             if member.id == local {
                 verdict.unfit_reason = unfit_reason;
                 verdict.successors = successors(member, &counted, members);
-                verdict.has_wrong_clock = deciding.iter().any(|p| p.cause == problem::CLOCK);
+                verdict.has_wrong_clock = deciding.iter().any(|p| p.cause == Cause::Clock);
                 verdict.has_wrong_keys = has_wrong_keys(member, members);
             }
         }
@@ -201,7 +201,7 @@ fn successors(
 fn has_wrong_keys(member: &Member, members: &[Member]) -> bool {
     let differs = |member: &Member| {
         let mut problems = member.report.problems.iter();
-        problems.any(|p| p.cause == problem::SETTINGS && p.subject == settings::ENCRYPTION)
+        problems.any(|p| p.cause == Cause::Settings && p.subject == settings::ENCRYPTION)
     };
     let mut servers = members.iter().filter(|other| !other.report.is_witness);
     differs(member) && !servers.all(differs)
@@ -209,30 +209,26 @@ fn has_wrong_keys(member: &Member, members: &[Member]) -> bool {
 
 /// Leaves out the symptoms that another problem of the same member explains.
 fn most_telling(mut problems: Vec<&Problem>) -> Vec<Problem> {
-    let has = |cause| problems.iter().any(|p| p.cause == cause);
-    let lacks_descriptors = has(problem::FILE_DESCRIPTORS);
+    let has = |cause: Cause| problems.iter().any(|p| p.cause == cause);
+    let lacks_descriptors = has(Cause::FileDescriptors);
     // Certificates are not valid at a wrong time. Few errors say which of the two was the cause.
-    let fails_calls = lacks_descriptors || has(problem::CLOCK);
-    problems.retain(|p| !fails_calls || !problem::DEPENDENCIES.contains(&p.cause.as_str()));
-    if lacks_descriptors {
-        let quotes_shortage = |p: &Problem| p.description.contains(Errno::EMFILE.desc());
-        problems.retain(|p| p.cause == problem::FILE_DESCRIPTORS || !quotes_shortage(p));
-    }
-    let has_root_cause = problems.iter().any(|p| {
-        p.impact() >= Impact::Degraded && problem::ROOT_CAUSES.contains(&p.cause.as_str())
+    let fails_calls = lacks_descriptors || has(Cause::Clock);
+    problems.retain(|p| match Class::of(p) {
+        Class::Dependency => !fails_calls,
+        Class::LocalIo => !lacks_descriptors,
+        Class::RootCause | Class::Symptom { .. } | Class::Independent => true,
     });
-    let first_symptom = problem::SYMPTOMS
+    let has_root_cause = problems
         .iter()
-        .find_map(|cause| problems.iter().find(|p| p.cause == *cause))
-        .filter(|_| !has_root_cause);
-    let others = problems
-        .iter()
-        .filter(|p| !problem::SYMPTOMS.contains(&p.cause.as_str()));
-    first_symptom
+        .any(|p| p.impact() >= Impact::Degraded && Class::of(p) == Class::RootCause);
+    let rank = |p: &Problem| Class::of(p).symptom_rank();
+    let (symptoms, others): (Vec<&Problem>, _) =
+        problems.into_iter().partition(|p| rank(p).is_some());
+    let first_symptom = symptoms
         .into_iter()
-        .chain(others)
-        .map(|p| (*p).clone())
-        .collect()
+        .min_by_key(|p| rank(p))
+        .filter(|_| !has_root_cause);
+    first_symptom.into_iter().chain(others).cloned().collect()
 }
 
 /// Limits how often a server gives up leadership, in case leading is what makes a server unfit.

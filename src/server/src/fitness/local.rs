@@ -8,7 +8,7 @@ use std::time::Duration;
 use kontiki_agents::Caches;
 use kontiki_agents::autoscale::AutoscalerState;
 use kontiki_apiserver::{ApiHandle, KeyNames};
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_cluster::backup::server::ServerBackups;
 use kontiki_cluster::config::server::ServerArgs;
 use kontiki_cluster::config::settings;
@@ -170,7 +170,7 @@ impl Collector<'_> {
         let mut problems: Vec<_> = reported.map(problem::reported).collect();
         if self.memory.is_exhausted() {
             let problem = Problem::new(
-                problem::MEMORY,
+                Cause::Memory,
                 "has used its memory budget, and rejects creates",
                 "delete objects, or raise --memory or the cgroup limit",
             );
@@ -182,7 +182,7 @@ impl Collector<'_> {
             |server: ServerParts<'_>| server.caches.queue.stalled_for() >= MAX_QUEUE_STALL;
         if self.store.upgrade().is_some_and(is_leader) && server.is_some_and(is_stalled) {
             let problem = Problem::new(
-                problem::CONTROLLERS,
+                Cause::Controllers,
                 "has controllers that make no progress",
                 "check its log",
             );
@@ -215,7 +215,7 @@ fn server_problems(server: ServerParts<'_>) -> Vec<pb::Problem> {
     }
     if let Some(error) = caches.metadata_error() {
         let problem = Problem::new(
-            problem::STORED_DATA,
+            Cause::StoredData,
             format!("has controllers that cannot read the stored objects: {error}"),
             "if a key is missing, add it to --encryption-provider-config on every server",
         );
@@ -231,13 +231,13 @@ fn server_problems(server: ServerParts<'_>) -> Vec<pb::Problem> {
 
 pub(super) fn not_ready(description: &str) -> pb::Problem {
     let remedy = "check its log, and its /readyz?verbose";
-    let problem = Problem::new(problem::NOT_READY, description, remedy);
+    let problem = Problem::new(Cause::NotReady, description, remedy);
     affecting(problem, Impact::Failed, NOT_READY_DELAY)
 }
 
 /// Tells the other servers that this one must get neither leadership nor nodes.
 pub(crate) fn announce_shutdown(monitor: &Monitor) {
-    let problem = Problem::new(problem::NOT_READY, "is shutting down", "start it again");
+    let problem = Problem::new(Cause::NotReady, "is shutting down", "start it again");
     let problem = about(
         "stopping",
         affecting(problem, Impact::Failed, Duration::ZERO),

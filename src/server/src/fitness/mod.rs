@@ -6,7 +6,7 @@
 //! conclusions from those reports. Fitness is relative: a server steps aside only for a fitter one,
 //! so a problem that all share changes nothing.
 //!
-//! - `problem`: the causes of problems, and how to build one.
+//! - `problem`: how the causes of problems explain each other, and how to build one.
 //! - `assess`: finds each member's problems in the reports. Pure.
 //! - `judge`: decides who steps aside, and when. Pure.
 //! - `reports`: the latest report of each member.
@@ -27,7 +27,7 @@ mod monitor;
 mod overruns;
 mod platform;
 mod probe;
-pub(crate) mod problem;
+mod problem;
 mod reports;
 mod self_check;
 pub mod simulated;

@@ -14,7 +14,7 @@ use futures::future::{OptionFuture, join_all};
 use futures::stream::FuturesUnordered;
 use kontiki_base::ids::MemberId;
 use kontiki_base::net::NetError;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_client::ApiConfig;
 use kontiki_proto::store::{self as pb, Vitals};
 use kontiki_store::raft::RaftStatus;
@@ -266,7 +266,7 @@ impl Thread {
         let mut problems = state.fitness.problems.iter();
         Readiness {
             is_serving: !state.fitness.api_url.is_empty() && !state.is_stopping,
-            is_ready: problems.all(|problem| problem.cause != problem::NOT_READY),
+            is_ready: problems.all(|problem| problem.cause != Cause::NotReady),
             is_fit: self.verdict.borrow().unfit_reason.is_none(),
             is_cut_off: self.reports.is_cut_off_from_leader(),
             closed_address: state.closed_address.clone(),
@@ -332,7 +332,7 @@ impl Thread {
         for (id, error) in errors.iter().filter(|_| raft.leader.is_some()) {
             if is_about_time(error) && !verdict.problems.contains_key(id) {
                 let problem = Problem::new(
-                    problem::CLOCK,
+                    Cause::Clock,
                     format!("has a wrong clock or an expired certificate: {error}"),
                     "run on that machine: timedatectl set-ntp true; then check its log",
                 );

@@ -13,12 +13,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use kontiki_agents::containment::{Containment, Overrun};
 use kontiki_base::ids::MemberId;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_cluster::host::files::write_private;
 use kontiki_proto::store::{self as pb, Impact};
 
 use super::assess::Member;
-use super::problem::{self, affecting};
+use super::problem::affecting;
 use super::watchdog;
 
 const FILE_NAME: &str = "quarantine.json";
@@ -65,7 +65,7 @@ impl OverrunWatch {
             watchdog::abort(&reason);
         }
         let problem = Problem::new(
-            problem::CONTROLLERS,
+            Cause::Controllers,
             format!("is stuck in a reconcile of {first}"),
             "it restarts itself and then skips that object; report the bug with its log",
         );

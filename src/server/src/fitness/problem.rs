@@ -1,57 +1,90 @@
-//! The causes of the problems that affect fitness. They appear in `kontiki status --json` and as
-//! metric labels, so they are never renamed.
+//! How the causes of problems explain each other, and how to build a problem for a report.
 
 use std::time::Duration;
 
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::store::{self as pb, Impact};
 
-pub(crate) const API_UNREACHABLE: &str = "api-unreachable";
-pub(crate) const BEHIND: &str = "behind";
-pub(crate) const CANNOT_REACH_PEERS: &str = "cannot-reach-peers";
-pub(crate) const CLOCK: &str = "clock";
-pub(crate) const CONTROLLERS: &str = "controllers";
-pub(crate) const DISK_FULL: &str = "disk-full";
-pub(crate) const FILE_DESCRIPTORS: &str = "file-descriptors";
-pub(crate) const MEMORY: &str = "memory";
-pub(crate) const NO_LEADER: &str = "no-leader";
-pub(crate) const NOT_READY: &str = "not-ready";
-pub(crate) const SETTINGS: &str = "settings";
-pub(crate) const STORED_DATA: &str = "stored-data";
-pub(crate) const UNREACHABLE: &str = "unreachable";
+/// How a problem relates to the other problems of the same server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Class {
+    /// Explains every symptom.
+    RootCause,
+    /// Comes with other problems. A lower rank says more about what is wrong.
+    Symptom { rank: u8 },
+    /// A failed call to something outside the process, which needs a file descriptor and a right
+    /// clock.
+    Dependency,
+    /// A failure to use a local file or socket, which needs a file descriptor.
+    LocalIo,
+    /// Neither explains another problem, nor is explained by one.
+    Independent,
+}
 
-/// The causes that other problems bring with them, the most telling first.
-pub(super) const SYMPTOMS: [&str; 7] = [
-    UNREACHABLE,
-    CANNOT_REACH_PEERS,
-    API_UNREACHABLE,
-    STORED_DATA,
-    NO_LEADER,
-    BEHIND,
-    NOT_READY,
-];
+impl Class {
+    pub(super) fn of(problem: &pb::Problem) -> Self {
+        let Some(cause) = Cause::from_name(&problem.cause) else {
+            return Self::Independent;
+        };
+        match cause {
+            Cause::Clock
+            | Cause::Controllers
+            | Cause::DiskFull
+            | Cause::FileDescriptors
+            | Cause::Settings => Self::RootCause,
+            Cause::Unreachable => Self::Symptom { rank: 0 },
+            Cause::CannotReachPeers => Self::Symptom { rank: 1 },
+            Cause::ApiUnreachable => Self::Symptom { rank: 2 },
+            Cause::StoredData => Self::Symptom { rank: 3 },
+            Cause::NoLeader => Self::Symptom { rank: 4 },
+            Cause::Behind => Self::Symptom { rank: 5 },
+            Cause::NotReady => Self::Symptom { rank: 6 },
+            Cause::AggregatedApi
+            | Cause::AuditWebhook
+            | Cause::AuthorizationWebhook
+            | Cause::AutoscalerProvider
+            | Cause::Backup
+            | Cause::Dns
+            | Cause::Kms
+            | Cause::Oidc
+            | Cause::Otlp
+            | Cause::TokenWebhook
+            | Cause::Webhook => Self::Dependency,
+            Cause::AuditLog | Cause::ConfigFile | Cause::FloatingAddress => Self::LocalIo,
+            Cause::Certificate
+            | Cause::ClusterKey
+            | Cause::DuplicateMember
+            | Cause::Log
+            | Cause::Memory
+            | Cause::NoAddressHolder
+            | Cause::NoQuorum
+            | Cause::Node
+            | Cause::Quarantine
+            | Cause::RolledBack
+            | Cause::SlowDisk
+            | Cause::Store
+            | Cause::TaskPanic => Self::Independent,
+        }
+    }
 
-/// The causes that explain any of the [`SYMPTOMS`] of the same server.
-pub(super) const ROOT_CAUSES: [&str; 5] =
-    [CLOCK, FILE_DESCRIPTORS, SETTINGS, CONTROLLERS, DISK_FULL];
-
-/// The causes of failed calls to something outside the process.
-#[rustfmt::skip]
-pub(super) const DEPENDENCIES: [&str; 11] = [
-    "aggregated-api", "audit-webhook", "authorization-webhook", "autoscaler-provider", "backup",
-    "dns", "kms", "oidc", "otlp", "token-webhook", "webhook",
-];
+    pub(super) const fn symptom_rank(self) -> Option<u8> {
+        match self {
+            Self::Symptom { rank } => Some(rank),
+            _ => None,
+        }
+    }
+}
 
 /// Returns a problem that is only reported.
-pub(crate) fn reported(problem: Problem) -> pb::Problem {
+pub(super) fn reported(problem: Problem) -> pb::Problem {
     affecting(problem, Impact::None, Duration::ZERO)
 }
 
 /// Returns a problem that has `impact` once it has lasted for `delay`. If all servers can get the
 /// problem at once, `delay` must cover the time until the last of them has noticed.
-pub(crate) fn affecting(problem: Problem, impact: Impact, delay: Duration) -> pb::Problem {
+pub(super) fn affecting(problem: Problem, impact: Impact, delay: Duration) -> pb::Problem {
     pb::Problem {
-        cause: problem.cause.into(),
+        cause: problem.cause.name().into(),
         subject: String::new(),
         description: problem.description,
         remedy: problem.remedy,
@@ -61,7 +94,7 @@ pub(crate) fn affecting(problem: Problem, impact: Impact, delay: Duration) -> pb
 }
 
 /// Sets what tells a problem apart from others with the same cause.
-pub(crate) fn about(subject: &str, problem: pb::Problem) -> pb::Problem {
+pub(super) fn about(subject: &str, problem: pb::Problem) -> pb::Problem {
     pb::Problem {
         subject: subject.into(),
         ..problem
@@ -75,6 +108,6 @@ pub(super) fn is_same(a: &pb::Problem, b: &pb::Problem) -> bool {
 pub(super) fn out_of_descriptors(description: &str) -> pb::Problem {
     let remedy = "raise LimitNOFILE in its systemd unit, or find the client that opens so many \
                   connections";
-    let problem = Problem::new(FILE_DESCRIPTORS, description, remedy);
+    let problem = Problem::new(Cause::FileDescriptors, description, remedy);
     affecting(problem, Impact::Failed, Duration::from_secs(1))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::mutant;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::store::{self as pb, Impact};
 use kontiki_store::raft::RaftStatus;
 use kontiki_store::service::Service;
@@ -71,7 +71,7 @@ impl SelfCheck {
             self.check_descriptors(now),
         ];
         let of_store = self.store.problems().into_iter().map(|problem| {
-            if problem.cause == problem::DISK_FULL {
+            if problem.cause == Cause::DiskFull {
                 affecting(problem, Impact::Degraded, DISK_FULL_DELAY)
             } else {
                 problem::reported(problem)
@@ -93,7 +93,7 @@ impl SelfCheck {
         // Mutant M107: a leader that hangs keeps leading.
         mutant!("M107", stall >= MAX_STALL, false).then(|| {
             let problem = Problem::new(
-                problem::API_UNREACHABLE,
+                Cause::ApiUnreachable,
                 "hangs: only its store is running",
                 format!("check its log; it restarts itself after {HANG_TIMEOUT:?}"),
             );
@@ -116,7 +116,7 @@ impl SelfCheck {
         let is_behind = applied < target.min(applied_by_peers) && now.since(since) >= MAX_LAG;
         is_behind.then(|| {
             let problem = Problem::new(
-                problem::BEHIND,
+                Cause::Behind,
                 format!("is {} entries behind", applied_by_peers - applied),
                 "if the lag does not shrink, check its disk and network",
             );
@@ -142,7 +142,7 @@ impl SelfCheck {
 fn check_leader(raft: &RaftStatus) -> Option<pb::Problem> {
     raft.leader.is_none().then(|| {
         let problem = Problem::new(
-            problem::NO_LEADER,
+            Cause::NoLeader,
             "has no leader, although other members have one",
             "check that it can connect to the leader's peer port, and the leader to its own",
         );

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_cluster::config::settings;
 use kontiki_proto::store::{self as pb, Impact};
 
@@ -60,7 +60,7 @@ impl Cluster {
         }
     }
 
-    fn add_problem(&mut self, index: usize, cause: &'static str, impact: Impact) {
+    fn add_problem(&mut self, index: usize, cause: Cause, impact: Impact) {
         let problem = Problem::new(cause, "", "");
         let problem = problem::affecting(problem, impact, Duration::from_secs(2));
         self.members[index].report.problems.push(problem);
@@ -177,7 +177,7 @@ fn shared_fault_changes_nothing_in_whichever_order_the_servers_notice() {
         let mut cluster = Cluster::new(3);
         for observer in order {
             cluster.fail_api_probes(observer, &[0, 1, 2]);
-            cluster.add_problem(observer, problem::MEMORY, Impact::Degraded);
+            cluster.add_problem(observer, Cause::Memory, Impact::Degraded);
             cluster.assert_nobody_steps_aside_for(750);
         }
         cluster.assert_nobody_steps_aside_for(10_000);
@@ -192,21 +192,21 @@ fn shared_fault_changes_nothing_in_whichever_order_the_servers_notice() {
 #[test]
 fn leadership_goes_to_the_fittest_server_that_votes() {
     let mut cluster = Cluster::new(5);
-    cluster.add_problem(0, problem::STORED_DATA, Impact::Failed);
+    cluster.add_problem(0, Cause::StoredData, Impact::Failed);
     cluster.members[1].report.is_witness = true;
     cluster.members[2].is_voter = false;
-    cluster.add_problem(3, problem::MEMORY, Impact::Degraded);
+    cluster.add_problem(3, Cause::Memory, Impact::Degraded);
     assert_eq!(successors(&cluster.settle()), [4]);
-    cluster.add_problem(4, problem::NOT_READY, Impact::Failed);
+    cluster.add_problem(4, Cause::NotReady, Impact::Failed);
     assert_eq!(successors(&cluster.settle()), [3]);
-    cluster.add_problem(3, problem::NO_LEADER, Impact::Failed);
+    cluster.add_problem(3, Cause::NoLeader, Impact::Failed);
     assert_eq!(successors(&cluster.settle()), [0_u64; 0]);
 }
 
 #[test]
 fn server_that_should_not_lead_still_serves() {
     let mut cluster = Cluster::new(3);
-    cluster.add_problem(0, problem::SETTINGS, Impact::CannotLead);
+    cluster.add_problem(0, Cause::Settings, Impact::CannotLead);
     let verdict = cluster.settle();
     assert!(verdict.unfit.is_empty());
     assert_eq!(successors(&verdict), [1, 2]);
@@ -221,7 +221,7 @@ fn wrong_clock_is_distrusted_at_once_and_explains_its_symptoms() {
         cluster.fail_api_probes(0, &[1, 2]);
         cluster.fail_api_probes(1, &[0]);
         cluster.fail_api_probes(2, &[0]);
-        cluster.add_problem(0, "aggregated-api", Impact::None);
+        cluster.add_problem(0, Cause::AggregatedApi, Impact::None);
         let verdict = cluster.settle();
         assert_eq!(blamed(&verdict), [(0, "clock")]);
         assert_eq!(verdict.unfit_reason.unwrap().cause, "clock");
@@ -231,17 +231,32 @@ fn wrong_clock_is_distrusted_at_once_and_explains_its_symptoms() {
 #[test]
 fn lack_of_descriptors_explains_failed_files_and_calls() {
     let mut cluster = Cluster::new(3);
-    let error = std::io::Error::from(nix::errno::Errno::EMFILE);
-    let reload = Problem::new("config-file", format!("cannot reload a file: {error}"), "");
-    let problems = &mut cluster.members[1].report.problems;
-    problems.push(problem::reported(reload));
-    cluster.add_problem(1, "kms", Impact::None);
-    cluster.add_problem(1, "quarantine", Impact::None);
+    for cause in [Cause::ConfigFile, Cause::Kms, Cause::Quarantine] {
+        cluster.add_problem(1, cause, Impact::None);
+    }
     let all = [(1, "config-file"), (1, "kms"), (1, "quarantine")];
     assert_eq!(blamed(&cluster.settle()), all);
-    cluster.add_problem(1, problem::FILE_DESCRIPTORS, Impact::Failed);
+    cluster.add_problem(1, Cause::FileDescriptors, Impact::Failed);
     let expected = [(1, "quarantine"), (1, "file-descriptors")];
     assert_eq!(blamed(&cluster.settle()), expected);
+}
+
+#[test]
+fn only_the_most_telling_symptom_is_shown_beside_a_cause_of_a_newer_version() {
+    let mut cluster = Cluster::new(3);
+    for cause in [Cause::NotReady, Cause::StoredData, Cause::Behind] {
+        cluster.add_problem(1, cause, Impact::Failed);
+    }
+    cluster.members[2].report.problems.push(pb::Problem {
+        cause: "from-the-future".into(),
+        impact: Impact::Failed.into(),
+        ..pb::Problem::default()
+    });
+    cluster.add_problem(2, Cause::NotReady, Impact::Failed);
+    let verdict = cluster.settle();
+    let expected = [(1, "stored-data"), (2, "not-ready"), (2, "from-the-future")];
+    assert_eq!(blamed(&verdict), expected);
+    assert_eq!(unfit(&verdict), [1, 2]);
 }
 
 #[test]
@@ -268,8 +283,8 @@ fn server_without_the_keys_neither_writes_nor_leads() {
 fn majority_that_cannot_read_the_data_does_not_outvote_the_server_that_can() {
     let mut cluster = Cluster::new(3);
     cluster.set_keys(&["a", "", ""]);
-    cluster.add_problem(1, problem::STORED_DATA, Impact::Failed);
-    cluster.add_problem(2, problem::STORED_DATA, Impact::Failed);
+    cluster.add_problem(1, Cause::StoredData, Impact::Failed);
+    cluster.add_problem(2, Cause::StoredData, Impact::Failed);
     let verdict = cluster.settle();
     assert!(!verdict.has_wrong_keys);
     assert_eq!(unfit(&verdict), [1, 2]);
@@ -279,7 +294,7 @@ fn majority_that_cannot_read_the_data_does_not_outvote_the_server_that_can() {
 fn server_stays_banned_after_it_has_written_what_nobody_can_read() {
     let mut cluster = Cluster::new(3);
     cluster.set_keys(&["b", "a", "a"]);
-    (0..3).for_each(|n| cluster.add_problem(n, problem::STORED_DATA, Impact::Failed));
+    (0..3).for_each(|n| cluster.add_problem(n, Cause::StoredData, Impact::Failed));
     assert!(cluster.settle().has_wrong_keys);
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_node::host::announce::Schedule;
 use kontiki_node::host::floating::EXPIRY_DELAY;
 use kontiki_proto::store::{AddressLease, Candidacy, Fitness};
@@ -18,9 +18,6 @@ use tokio::time::{sleep, timeout};
 use super::interface::{ADDRESS_LIFETIME, Interface};
 use super::lease::{Action, Lease};
 
-/// The causes of this module's problems in `kontiki status`.
-pub(crate) const FLOATING_ADDRESS: &str = "floating-address";
-pub(crate) const NO_HOLDER: &str = "no-address-holder";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A server that could not add the address leaves it to others for this long.
 const FAILURE_DELAY: Duration = Duration::from_secs(10);
@@ -207,12 +204,12 @@ impl<'a> Holder<'a> {
         let has_leader = self.store.status.borrow().leader.is_some();
         *self.shared.problem.lock() = match &self.error {
             Some(error) => Some(Problem::new(
-                FLOATING_ADDRESS,
+                Cause::FloatingAddress,
                 format!("cannot hold the floating address {address}: {error}"),
                 "run on that machine: kontiki doctor",
             )),
             None if has_leader && !is_held => Some(Problem::new(
-                NO_HOLDER,
+                Cause::NoAddressHolder,
                 format!("sees no holder of the floating address {address}"),
                 "most voters must run a version that has floating addresses, and answer each \
                  other within 0.5 s",

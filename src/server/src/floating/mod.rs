@@ -15,6 +15,6 @@ mod lease;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use holder::{FLOATING_ADDRESS, Holder, NO_HOLDER, Readiness, SharedLease};
+pub(crate) use holder::{Holder, Readiness, SharedLease};
 pub(crate) use interface::SystemInterface;
 pub use interface::{ADDRESS_LIFETIME, Interface};

@@ -1,9 +1,9 @@
 //! Derives a cluster's problems from its status report, most serious first, each with a suggested
 //! remedy.
 
-use super::report::{Backup, Member, NO_QUORUM, Problem, Role, StatusReport, format_age};
-use crate::fitness::problem::{BEHIND, CLOCK, FILE_DESCRIPTORS, MEMORY, NO_LEADER, UNREACHABLE};
-use crate::floating::{FLOATING_ADDRESS, NO_HOLDER};
+use kontiki_base::problem::Cause;
+
+use super::report::{Backup, Member, Problem, Role, StatusReport, format_age};
 
 /// A member that is further behind is reported.
 const MAX_LAG_ENTRIES: u64 = 1_000;
@@ -26,12 +26,13 @@ pub(super) fn problems(report: &StatusReport, reported: &[Problem]) -> Vec<Probl
         let mut problems: Vec<Problem> = reported
             .iter()
             .filter(|problem| problem.machine == member.name)
-            .filter(|problem| quorum.is_none() || problem.cause != NO_LEADER)
-            .filter(|problem| !has_holder || problem.cause != NO_HOLDER)
+            .filter(|problem| quorum.is_none() || problem.cause != Cause::NoLeader)
+            .filter(|problem| !has_holder || problem.cause != Cause::NoAddressHolder)
             .cloned()
             .collect();
         // These causes explain why a member does not respond.
-        let is_explained = |p: &Problem| p.cause == CLOCK || p.cause == FILE_DESCRIPTORS;
+        let is_explained =
+            |p: &Problem| p.cause == Cause::Clock || p.cause == Cause::FileDescriptors;
         if member.role == Role::Down {
             problems.retain(is_explained);
             if problems.is_empty() {
@@ -49,7 +50,7 @@ pub(super) fn problems(report: &StatusReport, reported: &[Problem]) -> Vec<Probl
         let name = &node.name;
         node.troubles.iter().map(move |issue| {
             let remedy = format!("kubectl describe node {name}");
-            Problem::new(name, "node", format!("{name} {issue}"), remedy)
+            Problem::new(name, Cause::Node, format!("{name} {issue}"), remedy)
         })
     });
     let cluster = quorum
@@ -73,7 +74,7 @@ fn floating_address_problem(report: &StatusReport) -> Option<Problem> {
     (are_all_up && report.members.iter().filter(is_server).count() > 1).then(|| {
         Problem::new(
             "",
-            FLOATING_ADDRESS,
+            Cause::FloatingAddress,
             format!(
                 "only {} can hold the floating address {address}",
                 server.name
@@ -98,7 +99,7 @@ fn quorum_problem(report: &StatusReport) -> Option<Problem> {
         );
         return Some(Problem::new(
             "",
-            NO_QUORUM,
+            Cause::NoQuorum,
             description,
             "start the servers that are down; if they are permanently lost, run on the last \
              server: kontiki server install --recover",
@@ -107,7 +108,7 @@ fn quorum_problem(report: &StatusReport) -> Option<Problem> {
     voters().all(|member| member.role != Role::Leader).then(|| {
         Problem::new(
             "",
-            NO_LEADER,
+            Cause::NoLeader,
             "the cluster has no leader".into(),
             "kontiki why leader",
         )
@@ -122,7 +123,7 @@ fn backup_problem(name: &str, backup: &Backup, now: i64) -> Option<Problem> {
     if backup.failing {
         return Some(Problem::new(
             name,
-            "backup",
+            Cause::Backup,
             format!(
                 "{name} cannot back up to {location}, and {newest}: {}",
                 backup.last_error
@@ -140,7 +141,7 @@ fn backup_problem(name: &str, backup: &Backup, now: i64) -> Option<Problem> {
     (now.saturating_sub(due) > backup.interval_seconds.max(MIN_BACKUP_GRACE_SECS)).then(|| {
         Problem::new(
             name,
-            "backup",
+            Cause::Backup,
             format!("the backup of {name} to {location} is overdue: {newest}"),
             "check its log",
         )
@@ -154,7 +155,7 @@ fn down_problem(Member { name, address, .. }: &Member) -> Problem {
          member remove` if the cluster was started with flags)"
     );
     let description = format!("{name} is unreachable at {address}");
-    Problem::new(name, UNREACHABLE, description, remedy)
+    Problem::new(name, Cause::Unreachable, description, remedy)
 }
 
 /// Returns the member whose clock the others are compared with, and its skew: the one with the
@@ -182,11 +183,11 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
     let mut member_issues: Vec<_> = vitals
         .troubles
         .iter()
-        .map(|issue| problem("store", format!("{name}: {issue}"), "check its log"))
+        .map(|issue| problem(Cause::Store, format!("{name}: {issue}"), "check its log"))
         .collect();
     if vitals.lag > MAX_LAG_ENTRIES {
         member_issues.push(problem(
-            BEHIND,
+            Cause::Behind,
             format!("{name} is {} entries behind", vitals.lag),
             "if the lag does not shrink, check its disk and network",
         ));
@@ -197,7 +198,7 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
             vitals.sync_micros / 1_000
         );
         member_issues.push(problem(
-            "slow-disk",
+            Cause::SlowDisk,
             description,
             "move its data directory to a disk without other load",
         ));
@@ -210,7 +211,7 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
             skew_ms / 1_000
         );
         member_issues.push(problem(
-            CLOCK,
+            Cause::Clock,
             description,
             "run on both machines: timedatectl set-ntp true",
         ));
@@ -222,7 +223,7 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
         let remedy = "delete objects, or raise --memory or the cgroup limit; from 95%, the server \
             rejects creates";
         member_issues.push(problem(
-            MEMORY,
+            Cause::Memory,
             format!("{name} uses {percent}% of its memory budget"),
             remedy,
         ));
@@ -246,7 +247,7 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
             format!("expires in {} h", (not_after - now) / 3_600)
         };
         member_issues.push(problem(
-            "certificate",
+            Cause::Certificate,
             format!("the certificate of {name} {expiry}"),
             "replace the certificate files, or check the server's log for why renewal failed",
         ));

@@ -160,9 +160,11 @@ fn reported_problems(raft: &RaftStatus, verdict: &Verdict) -> Vec<Problem> {
     let of_member = |member: &kontiki_store::raft::Member| {
         let name = &member.name;
         let problems = verdict.problems.get(&member.id).into_iter().flatten();
-        let convert = |problem: &pb::Problem| {
-            let description = format!("{name} {}", problem.description);
-            Problem::new(name, &problem.cause, description, &problem.remedy)
+        let convert = |problem: &pb::Problem| Problem {
+            machine: name.clone(),
+            cause: problem.cause.clone(),
+            what: format!("{name} {}", problem.description),
+            cure: problem.remedy.clone(),
         };
         problems.map(convert).collect::<Vec<_>>()
     };

@@ -3,12 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_base::problem::Cause;
 use serde::{Deserialize, Serialize};
 
 /// The URL path at which servers serve the report.
 pub const STATUS_PATH: &str = "/console/status";
-/// The cause of the problem that the reporting server reaches no majority of the voters.
-pub const NO_QUORUM: &str = "no-quorum";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -147,7 +146,7 @@ pub struct Node {
 pub struct Problem {
     /// The server or node that has the problem. Empty if it concerns the whole cluster.
     pub machine: String,
-    /// The kind of problem, such as `disk-full`.
+    /// The name of a [`Cause`], possibly of one that only a newer version knows.
     pub cause: String,
     /// Description of the problem.
     pub what: String,
@@ -156,10 +155,10 @@ pub struct Problem {
 }
 
 impl Problem {
-    pub fn new(machine: &str, cause: &str, what: String, cure: impl Into<String>) -> Self {
+    pub fn new(machine: &str, cause: Cause, what: String, cure: impl Into<String>) -> Self {
         Self {
             machine: machine.into(),
-            cause: cause.into(),
+            cause: cause.name().into(),
             what,
             cure: cure.into(),
         }

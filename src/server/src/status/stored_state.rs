@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use kontiki_agents::Caches;
+use kontiki_base::problem::Cause;
 use kontiki_cluster::lifecycle::{cluster_key, records};
 use kontiki_control::cluster_state::ObjectId;
 use kontiki_control::meta;
@@ -11,7 +12,6 @@ use kontiki_registry::resource_table::Registry;
 use kontiki_store::service::Service;
 
 use super::report::Problem;
-use crate::fitness::problem::STORED_DATA;
 
 /// Maximum number of undecodable objects that are named.
 const MAX_NAMED_OBJECTS: usize = 10;
@@ -33,7 +33,7 @@ pub(super) async fn problems(store: &Arc<Service>, caches: &Caches) -> Vec<Probl
         Ok(None) => {}
         Err(error) => problems.push(Problem {
             machine: String::new(),
-            cause: STORED_DATA.into(),
+            cause: Cause::StoredData.to_string(),
             what: format!("cannot read the records of the nodes: {error}"),
             cure: "check this server's log".into(),
         }),
@@ -46,7 +46,7 @@ async fn cluster_key_problem(store: &Arc<Service>) -> Option<Problem> {
         Ok(problem) => problem.map(|it| Problem::new("", it.cause, it.description, it.remedy)),
         Err(error) => Some(Problem::new(
             "",
-            STORED_DATA,
+            Cause::StoredData,
             format!("cannot read the record of the cluster key: {error}"),
             "check this server's log",
         )),
@@ -56,7 +56,7 @@ async fn cluster_key_problem(store: &Arc<Service>) -> Option<Problem> {
 fn unknown_node(name: &str) -> Problem {
     Problem {
         machine: name.into(),
-        cause: "certificate".into(),
+        cause: Cause::Certificate.to_string(),
         what: format!(
             "{name} cannot renew its certificate: it joined after the snapshot from which the \
              cluster was restored, or it was removed"
@@ -77,7 +77,7 @@ fn undecodable_objects(caches: &Caches) -> Vec<Problem> {
         .take(MAX_NAMED_OBJECTS)
         .map(|id| Problem {
             machine: String::new(),
-            cause: STORED_DATA.into(),
+            cause: Cause::StoredData.to_string(),
             what: format!(
                 "the stored object {} {} cannot be decoded, so lists of its resource fail",
                 id.kind, id.key
@@ -90,7 +90,7 @@ fn undecodable_objects(caches: &Caches) -> Vec<Problem> {
         });
     let others = (count > MAX_NAMED_OBJECTS).then(|| Problem {
         machine: String::new(),
-        cause: STORED_DATA.into(),
+        cause: Cause::StoredData.to_string(),
         what: format!(
             "{} more stored objects cannot be decoded",
             count - MAX_NAMED_OBJECTS

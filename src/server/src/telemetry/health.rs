@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use kontiki_base::env::{Env as _, MonoTime};
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::dependency::MAX_SILENCE;
 use kontiki_proto::env::{SystemEnv, task_panics};
 use kontiki_proto::line_writer::LineWriter;
@@ -41,7 +41,7 @@ impl Health {
             _ => return None,
         };
         Some(Problem::new(
-            "otlp",
+            Cause::Otlp,
             format!("cannot export traces: {failure}"),
             "check the OTLP collector and the network path to it; spans are dropped",
         ))
@@ -64,7 +64,7 @@ impl Health {
         }
         (!recent.is_empty()).then(|| {
             Problem::new(
-                "task-panic",
+                Cause::TaskPanic,
                 format!("has had a panic in: {}", recent.join(", ")),
                 "report the bug with the server's log, and restart the server if it recurs",
             )
@@ -91,7 +91,7 @@ pub(super) fn record_export_end(failure: Option<String>) {
 pub fn problems() -> Vec<Problem> {
     let log = WRITER.get().and_then(LineWriter::failure).map(|failure| {
         Problem::new(
-            "log",
+            Cause::Log,
             format!("cannot write its log to standard error: {failure}"),
             "check the reader of the log, such as systemd-journald; messages are dropped once the \
              buffer is full",

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use kontiki_base::ids::{LogIndex, MemberId};
 use kontiki_base::mutant;
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_mvcc::{Alarm, AlarmKind, Command};
 use kontiki_proto::store::HandOver;
 use openraft::Instant as _;
@@ -273,7 +273,7 @@ pub(super) fn problem(inner: &Inner) -> Option<Problem> {
         "it falls behind when the disk is full"
     };
     Some(Problem::new(
-        "disk-full",
+        Cause::DiskFull,
         format!(
             "has only {} MiB of free disk space: {consequence}",
             disk.free_bytes >> 20

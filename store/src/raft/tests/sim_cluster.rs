@@ -608,7 +608,10 @@ impl SimCluster {
     /// Returns the causes of a member's problems.
     pub(super) fn causes(&self, n: usize) -> Vec<&'static str> {
         let problems = self.node(n).problems();
-        problems.iter().map(|problem| problem.cause).collect()
+        problems
+            .iter()
+            .map(|problem| problem.cause.name())
+            .collect()
     }
 
     pub(super) fn partition(&self, a: usize, b: usize) {

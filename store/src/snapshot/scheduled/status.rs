@@ -1,6 +1,6 @@
 //! The state of a server's backups, for `kontiki status` and for metrics.
 
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 
 /// Times are seconds since the Unix epoch, by this server's clock.
 #[derive(Clone, Debug, Default)]
@@ -74,7 +74,7 @@ impl Failure {
             ),
         };
         Problem::new(
-            "backup",
+            Cause::Backup,
             format!("{what} {location}: {}", self.cause),
             remedy,
         )
