@@ -16,8 +16,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    SignatureScheme,
+    AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error,
+    OtherError, RootCertStore, SignatureScheme,
 };
 use x509_parser::extensions::ExtendedKeyUsage;
 use x509_parser::time::ASN1Time;
@@ -29,6 +29,32 @@ pub struct Trusted {
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
     group: Option<&'static str>,
+}
+
+/// Returns the TLS error among `error` and its sources.
+pub fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Error> {
+    // The source of an I/O error is not the error that it wraps, but that error's source.
+    let inner = match error.downcast_ref::<std::io::Error>() {
+        Some(io) => io.get_ref().map(|inner| inner as _),
+        None => error.source(),
+    };
+    error.downcast_ref().or_else(|| tls_error(inner?))
+}
+
+/// Returns whether `error` is due to a certificate that either side finds expired or not yet valid.
+pub fn is_certificate_time_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(
+        tls_error(error),
+        Some(
+            Error::AlertReceived(AlertDescription::CertificateExpired)
+                | Error::InvalidCertificate(
+                    CertificateError::Expired
+                        | CertificateError::ExpiredContext { .. }
+                        | CertificateError::NotValidYet
+                        | CertificateError::NotValidYetContext { .. }
+                )
+        )
+    )
 }
 
 fn general_error(error: impl std::fmt::Display) -> Error {
@@ -303,6 +329,25 @@ mod tests {
     use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 
     use super::*;
+
+    #[test]
+    fn certificate_time_error_is_found_by_type_among_the_sources() {
+        #[derive(Debug, thiserror::Error)]
+        #[error("cannot connect")]
+        struct Outer(#[source] std::io::Error);
+
+        let expired = Error::from(CertificateError::Expired);
+        for (error, is_about_time) in [
+            (Error::General(expired.to_string()), false),
+            (expired, true),
+            (CertificateError::NotValidYet.into(), true),
+            (CertificateError::UnknownIssuer.into(), false),
+        ] {
+            let outer = Outer(std::io::Error::other(error.clone()));
+            assert_eq!(tls_error(&outer), Some(&error));
+            assert_eq!(is_certificate_time_error(&outer), is_about_time, "{error}");
+        }
+    }
 
     /// Creates a self-signed CA certificate, as
     /// `openssl req -x509 -addext subjectAltName=IP:127.0.0.1` does.

@@ -53,6 +53,14 @@ pub enum NetError {
         /// The transport's error message.
         reason: String,
     },
+    /// The TLS handshake failed, because a certificate is not valid at the time that the other
+    /// side's clock shows. Either the certificate has expired, or one of the clocks is wrong.
+    #[error("member {to} is unreachable: {reason}")]
+    CertificateTime {
+        to: MemberId,
+        /// The TLS library's error message.
+        reason: String,
+    },
     /// The peer's host refused the connection, so the peer's process is not running.
     #[error("member {to} is not running: its port is closed")]
     Closed { to: MemberId },

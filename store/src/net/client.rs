@@ -16,6 +16,7 @@ use kontiki_base::ids::MemberId;
 use kontiki_base::net::{
     NetError, PeerNet, PeerReceiver, PeerRpc, PeerSender, PeerStream, PeerStreamHalves,
 };
+use kontiki_proto::trust::is_certificate_time_error;
 use parking_lot::Mutex;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::runtime::Handle;
@@ -141,6 +142,10 @@ async fn dial(
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
             Err(NetError::Closed { to })
         }
+        Ok(Err(error)) if is_certificate_time_error(&error) => Err(NetError::CertificateTime {
+            to,
+            reason: error.to_string(),
+        }),
         Ok(Err(error)) => Err(NetError::Unreachable {
             to,
             reason: error.to_string(),

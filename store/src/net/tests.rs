@@ -106,6 +106,10 @@ async fn call_returns_response_or_refusal() {
 
 /// Returns the TLS settings of a member with a certificate from a new CA, and the ID of its key.
 fn member_tls(names: &[&str]) -> (PeerTls, String) {
+    member_tls_valid_in(names, 1975..4096)
+}
+
+fn member_tls_valid_in(names: &[&str], years: std::ops::Range<i32>) -> (PeerTls, String) {
     let mut ca = rcgen::CertificateParams::default();
     ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let ca = rcgen::CertifiedIssuer::self_signed(ca, rcgen::KeyPair::generate().unwrap()).unwrap();
@@ -116,6 +120,8 @@ fn member_tls(names: &[&str]) -> (PeerTls, String) {
     params
         .distinguished_name
         .push(rcgen::DnType::CommonName, "member");
+    params.not_before = rcgen::date_time_ymd(years.start, 1, 1);
+    params.not_after = rcgen::date_time_ymd(years.end, 1, 1);
     let cert = params.signed_by(&key, &ca).unwrap();
     let tls = PeerTls {
         group: None,
@@ -125,6 +131,34 @@ fn member_tls(names: &[&str]) -> (PeerTls, String) {
         key: key.serialize_pem().into_bytes().into(),
     };
     (tls, client_key_id(Some(&[cert.der().clone()])).unwrap())
+}
+
+#[tokio::test]
+async fn certificate_outside_its_validity_is_told_apart_from_other_tls_failures() {
+    for (name, years, is_about_time) in [
+        ("127.0.0.1", 1975..1976, true),
+        ("127.0.0.1", 4000..4096, true),
+        ("expired.example", 1975..4096, false),
+    ] {
+        let (tls, _) = member_tls_valid_in(&[name], years);
+        let server = serve(
+            "127.0.0.1:0".parse().unwrap(),
+            Some(load_server_tls(&tls.server_options(), &[]).unwrap()),
+            Arc::new(EchoHandler),
+            None,
+            PeerFilter::default(),
+        );
+        let server = server.await.unwrap();
+        let net = TcpPeerNet::new(Some(load_peer_client_tls(&tls).unwrap()));
+        let url = format!("https://{}", server.addr);
+        let response = net.call(PEER, &url, PeerRpc::Vitals, Bytes::new()).await;
+        match response.unwrap_err() {
+            NetError::CertificateTime { .. } if is_about_time => {}
+            NetError::Unreachable { .. } if !is_about_time => {}
+            error => panic!("{name}: {error:?}"),
+        }
+        server.stop().await;
+    }
 }
 
 #[tokio::test]

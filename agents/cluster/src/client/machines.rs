@@ -4,7 +4,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_client::connector::{Connector, client_tls};
@@ -13,7 +13,7 @@ use kontiki_proto::dial::DialOptions;
 use kontiki_proto::machine as pb;
 use kontiki_proto::machine::machines_client::MachinesClient;
 use kontiki_proto::machine::{Description, Nothing};
-use kontiki_proto::trust::Trusted;
+use kontiki_proto::trust::{Trusted, is_certificate_time_error, tls_error};
 use rustls::client::danger::ServerCertVerifier;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
@@ -68,25 +68,39 @@ pub(crate) fn server_urls(description: &Description) -> Vec<String> {
         .collect()
 }
 
-fn describe_failure(url: &str, status: &Status) -> String {
+/// Why a request failed on one server, or on all of them.
+#[derive(Debug, thiserror::Error)]
+#[error("{description}")]
+pub(crate) struct ServerFailure {
+    description: String,
+    /// Whether a server answered with a certificate that is not valid.
+    pub(crate) has_invalid_certificate: bool,
+}
+
+fn describe_failure(url: &str, status: &Status) -> ServerFailure {
     let root_cause = std::iter::successors(status.source(), |error| (*error).source()).last();
     let message = match status.code() {
         Code::Unimplemented => "this server was not set up with `kontiki server install`".into(),
         _ => root_cause.map_or_else(|| status.message().to_owned(), ToString::to_string),
     };
-    let hint = if message.contains("certificate expired") {
+    let hint = if is_certificate_time_error(status) {
         "; compare the clocks of both machines"
     } else {
         ""
     };
-    format!("{url}: {message}{hint}")
+    let tls_error = tls_error(status);
+    ServerFailure {
+        description: format!("{url}: {message}{hint}"),
+        has_invalid_certificate: matches!(tls_error, Some(rustls::Error::InvalidCertificate(_))),
+    }
 }
 
-fn all_failed_error(failures: &[String]) -> anyhow::Error {
-    anyhow!(
-        "the request failed on every server:\n  {}",
-        failures.join("\n  ")
-    )
+fn all_failed_error(failures: &[ServerFailure]) -> anyhow::Error {
+    let lines: String = failures.iter().map(|f| format!("\n  {f}")).collect();
+    anyhow::Error::new(ServerFailure {
+        description: format!("the request failed on every server:{lines}"),
+        has_invalid_certificate: failures.iter().any(|f| f.has_invalid_certificate),
+    })
 }
 
 async fn call_with_timeout<T>(

@@ -7,7 +7,7 @@ use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_proto::machine::Description;
 
 use super::installer::Installer;
-use crate::client::machines::FailoverClient;
+use crate::client::machines::{FailoverClient, ServerFailure};
 use crate::client::network::from_description;
 use crate::config::network::join_list;
 use crate::doctor::network::ADVERTISE_HINT;
@@ -19,12 +19,12 @@ const DESCRIBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Adds a likely cause to the error of a first connection to the cluster.
 pub(super) fn with_advertise_hint(error: anyhow::Error) -> anyhow::Error {
-    let message = format!("{error:#}");
-    if message.contains("certificate") {
+    let failure = error.downcast_ref::<ServerFailure>();
+    if failure.is_none_or(|failure| failure.has_invalid_certificate) {
         return error;
     }
     anyhow::anyhow!(
-        "{message}\nIf the server is running, check the firewalls. Also, {ADVERTISE_HINT}"
+        "{error:#}\nIf the server is running, check the firewalls. Also, {ADVERTISE_HINT}"
     )
 }
 

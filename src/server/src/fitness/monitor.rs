@@ -86,7 +86,7 @@ impl Monitor {
             platform,
             state: state.subscribe(),
             probes: watch::Sender::default(),
-            exchange_errors: watch::Sender::default(),
+            certificate_errors: watch::Sender::default(),
             report_changed: watch::Sender::default(),
             verdict: watch::Sender::default(),
             has_heard_peers: watch::Sender::new(false),
@@ -186,8 +186,8 @@ pub(super) struct Thread {
     address_lease: Arc<SharedLease>,
     state: watch::Receiver<LocalState>,
     probes: watch::Sender<Vec<pb::Probe>>,
-    /// Why the last exchange with a member failed.
-    exchange_errors: watch::Sender<BTreeMap<MemberId, String>>,
+    /// The errors of the last exchanges that failed with [`NetError::CertificateTime`].
+    certificate_errors: watch::Sender<BTreeMap<MemberId, String>>,
     /// The causes and probes of the latest report.
     report_changed: watch::Sender<(Vec<String>, Vec<pb::Probe>)>,
     verdict: watch::Sender<Verdict>,
@@ -324,13 +324,9 @@ impl Thread {
     /// A member that starts with a wrong clock cannot connect at all, so it sends no report. Its
     /// certificate shows the cause. Only a member with a leader knows that its own clock is right.
     fn add_certificate_errors(&self, raft: &RaftStatus, verdict: &mut Verdict) {
-        let errors = self.exchange_errors.borrow();
-        let is_about_time = |error: &str| {
-            let error = error.to_lowercase().replace(' ', "");
-            error.contains("expired") || error.contains("notvalidyet")
-        };
+        let errors = self.certificate_errors.borrow();
         for (id, error) in errors.iter().filter(|_| raft.leader.is_some()) {
-            if is_about_time(error) && !verdict.problems.contains_key(id) {
+            if !verdict.problems.contains_key(id) {
                 let problem = Problem::new(
                     Cause::Clock,
                     format!("has a wrong clock or an expired certificate: {error}"),
@@ -366,13 +362,13 @@ impl Thread {
         let peers = raft.members.iter().filter(|member| member.id != raft.id);
         let exchanges = peers.map(async |peer| {
             match self.store.membership.exchange_vitals(peer.id).await {
-                Err(NetError::Unreachable { reason, .. }) => Some((peer.id, reason)),
+                Err(NetError::CertificateTime { reason, .. }) => Some((peer.id, reason)),
                 // Status reports a member that is down.
                 _ => None,
             }
         });
         let errors = join_all(exchanges).await.into_iter().flatten().collect();
-        self.exchange_errors.send_replace(errors);
+        self.certificate_errors.send_replace(errors);
     }
 
     async fn transfer_when_unfit(&self) {

@@ -144,7 +144,9 @@ async fn probe_leader(inner: &Inner, leader: u64, addr: &str) -> Option<LeaderDe
                     .then_some(LeaderDeath::ReportedStopped);
             }
             // This is the connection that broke with the stream. The next attempt opens a new one.
-            Err(NetError::Unreachable { .. }) => inner.env.sleep(RECONNECT_DELAY).await,
+            Err(NetError::Unreachable { .. } | NetError::CertificateTime { .. }) => {
+                inner.env.sleep(RECONNECT_DELAY).await;
+            }
             Ok(_) | Err(NetError::Timeout { .. }) => return None,
         }
     }

@@ -58,9 +58,9 @@ impl Network {
 
 pub(crate) fn rpc_error(error: &NetError) -> RPCError<C> {
     match error {
-        NetError::Unreachable { .. } | NetError::Closed { .. } => {
-            RPCError::Unreachable(Unreachable::new(error))
-        }
+        NetError::Unreachable { .. }
+        | NetError::CertificateTime { .. }
+        | NetError::Closed { .. } => RPCError::Unreachable(Unreachable::new(error)),
         NetError::Timeout { .. } | NetError::Refused { .. } => {
             RPCError::Network(NetworkError::new(error))
         }
