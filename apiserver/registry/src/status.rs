@@ -47,6 +47,9 @@ pub struct Status {
     pub details: Option<Box<Details>>,
     /// `metadata.continue`, set when a list's continue token has expired.
     pub continue_token: String,
+    /// Whether an admission webhook could not be called. Not serialized: as in Kubernetes, a client
+    /// sees this only in the message.
+    pub is_failed_webhook_call: bool,
 }
 
 /// Messages for unknown routes and methods (apiserver `pkg/endpoints`).
@@ -66,6 +69,7 @@ impl Status {
             message: abbreviate(&message.into(), limits::MAX_STATUS_MESSAGE_BYTES).into_owned(),
             details: None,
             continue_token: String::new(),
+            is_failed_webhook_call: false,
         }
     }
 

@@ -174,7 +174,10 @@ impl AdmissionDispatcher<'_> {
             Err(error) => {
                 let message = format!("failed calling webhook {:?}: {error}", hook.name);
                 if hook.fails_closed {
-                    return Err(Status::internal(&message));
+                    return Err(Status {
+                        is_failed_webhook_call: true,
+                        ..Status::internal(&message)
+                    });
                 }
                 let resource = self.target.resource_type.group_resource();
                 let name = &self.target.name;

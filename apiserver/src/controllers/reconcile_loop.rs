@@ -93,5 +93,5 @@ pub(crate) fn is_from_admission(failure: &Status) -> bool {
     matches!(
         failure.code,
         Code::Forbidden | Code::Invalid | Code::BadRequest
-    ) || failure.message.contains("failed calling webhook")
+    ) || failure.is_failed_webhook_call
 }

@@ -12,7 +12,9 @@ use cel::common::ast::{
 use super::escaping::unescape_field_name;
 use super::overloads::MAP_INSERT;
 use super::value::{MAP_ALLOC_STEPS, MapKey, Val};
-use super::{CostBudget, EvalError, ast, eval_error, fail, library, type_names, types};
+use super::{
+    CostBudget, EvalError, ast, eval_error, fail, library, overload_error, type_names, types,
+};
 
 type Result<T> = std::result::Result<T, EvalError>;
 type Entries<'v> = BTreeMap<MapKey<'v>, Val<'v>>;
@@ -172,10 +174,10 @@ impl Evaluator<'_> {
     fn eval_bool<'v>(&mut self, expr: &'v IdedExpr, scope: &Scope<'_, 'v>) -> Result<bool> {
         match self.eval(expr, scope)? {
             Val::Bool(b) => Ok(b),
-            other => fail(format!(
-                "no such overload: expected bool, found {}",
+            other => Err(overload_error(format!(
+                "expected bool, found {}",
                 other.type_name()
-            )),
+            ))),
         }
     }
 
@@ -324,10 +326,10 @@ impl Evaluator<'_> {
     ) -> Result<()> {
         let range = self.eval(&comprehension.iter_range, scope)?;
         let Some(len) = range.size() else {
-            return fail(format!(
-                "no such overload: cannot iterate over {}",
+            return Err(overload_error(format!(
+                "cannot iterate over {}",
                 range.type_name()
-            ));
+            )));
         };
         let mut keys = range.keys();
         let collector = Collector::from_comprehension(comprehension);
@@ -390,10 +392,10 @@ impl Evaluator<'_> {
             (Val::Map(map), [entries]) => {
                 let entries = self.eval(entries, scope)?;
                 if !entries.is_map() {
-                    return fail(format!(
-                        "no such overload: transformMapEntry needs a map, found {}",
+                    return Err(overload_error(format!(
+                        "transformMapEntry needs a map, found {}",
                         entries.type_name()
-                    ));
+                    )));
                 }
                 for key in entries.keys() {
                     let value = entries.entry(&key, self.budget)?.unwrap_or(Val::Null);

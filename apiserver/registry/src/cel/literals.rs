@@ -107,9 +107,9 @@ impl Validator<'_> {
                 argument.expr.id,
                 "the regular expressions take too long to compile".into(),
             )),
-            Err(EvalError::Failed(message)) => self.issues.push((
+            Err(error) => self.issues.push((
                 argument.expr.id,
-                format!("invalid {name} argument: {message}"),
+                format!("invalid {name} argument: {error}"),
             )),
         }
     }

@@ -127,16 +127,24 @@ pub enum EvalError {
     /// The evaluation exhausted its cost budget.
     #[error("operation cancelled: actual cost limit exceeded")]
     CostLimitExceeded,
-    /// Any other run-time error, such as a missing field, an overflow or a call with no matching
-    /// overload.
+    /// An operator, function or macro does not take the types of its arguments.
+    #[error("no such overload: {0}")]
+    NoSuchOverload(String),
+    /// Any other run-time error, such as a missing field or an overflow.
     #[error("{0}")]
     Failed(String),
 }
 
-/// Builds an [`EvalError::Failed`], truncating the message to [`MAX_ERROR_BYTES`].
+fn truncate_message(message: &str) -> String {
+    message[..message.floor_char_boundary(MAX_ERROR_BYTES)].to_owned()
+}
+
 fn eval_error(message: impl AsRef<str>) -> EvalError {
-    let message = message.as_ref();
-    EvalError::Failed(message[..message.floor_char_boundary(MAX_ERROR_BYTES)].to_owned())
+    EvalError::Failed(truncate_message(message.as_ref()))
+}
+
+fn overload_error(detail: String) -> EvalError {
+    EvalError::NoSuchOverload(truncate_message(&detail))
 }
 
 fn fail<T>(message: impl AsRef<str>) -> Result<T, EvalError> {

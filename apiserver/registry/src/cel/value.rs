@@ -16,7 +16,9 @@ use kontiki_tree::Value;
 
 use super::authorizer::Authorizer;
 use super::escaping::unescape_field_name;
-use super::{CostBudget, EvalError, MAX_STEPS_PER_CALL, eval_error, fail, time, type_names};
+use super::{
+    CostBudget, EvalError, MAX_STEPS_PER_CALL, eval_error, fail, overload_error, time, type_names,
+};
 use crate::json::NULL;
 use crate::quantity::Quantity;
 use crate::schema::keywords::field_schema;
@@ -235,10 +237,10 @@ impl<'v> Val<'v> {
                 .get(index)
                 .map(|item| Self::from_json_charged(item, &schema["items"], budget))
                 .transpose(),
-            other => fail(format!(
-                "no such overload: {} is not a list",
+            other => Err(overload_error(format!(
+                "{} is not a list",
                 other.type_name()
-            )),
+            ))),
         }
     }
 
@@ -324,11 +326,11 @@ impl<'v> Val<'v> {
                 Some(index) if self.is_list() => {
                     usize::try_from(index).map_or(Ok(None), |index| self.item(index, budget))
                 }
-                _ => fail(format!(
-                    "no such overload: {}[{}]",
+                _ => Err(overload_error(format!(
+                    "{}[{}]",
                     self.type_name(),
                     key.type_name()
-                )),
+                ))),
             },
         }
     }

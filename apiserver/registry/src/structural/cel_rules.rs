@@ -309,7 +309,7 @@ impl RuleValidator<'_> {
             Err(EvalError::CostLimitExceeded) => {
                 return Err(self.report_cost_limit("rule", name, node, location));
             }
-            Err(EvalError::Failed(cause)) if cause.starts_with("no such overload") => {
+            Err(cause @ EvalError::NoSuchOverload(_)) => {
                 format!(
                     "'{cause}': call arguments did not match a supported operator, function or \
                      macro signature for rule: {name}"

@@ -9,7 +9,7 @@ use jiff::SignedDuration;
 use super::{CallResult, CostBudget, Result, operators, time};
 use crate::cel::overloads::SORT_BY_KEYS;
 use crate::cel::value::Val;
-use crate::cel::{eval_error, fail};
+use crate::cel::{eval_error, fail, overload_error};
 
 pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut CostBudget) -> CallResult<'v> {
     Ok(Some(match (name, args) {
@@ -157,10 +157,10 @@ fn unwrap_optionals<'v>(list: &Val<'v>, budget: &mut CostBudget) -> Result<Val<'
     let mut values = Vec::new();
     for item in list.items(budget)? {
         let Val::Optional(value) = item else {
-            return fail(format!(
-                "no such overload: cannot unwrap {}",
+            return Err(overload_error(format!(
+                "cannot unwrap {}",
                 item.type_name()
-            ));
+            )));
         };
         values.extend(value.map(Arc::unwrap_or_clone));
     }
@@ -181,15 +181,15 @@ fn sum<'v>(list: &Val<'v>, budget: &mut CostBudget) -> Result<Val<'v>> {
     };
     items.iter().try_fold(zero, |total, item| {
         operators::arithmetic(op::ADD, &total, item)?
-            .ok_or_else(|| eval_error(format!("no such overload: sum of {}", item.type_name())))
+            .ok_or_else(|| overload_error(format!("sum of {}", item.type_name())))
     })
 }
 
 fn compare_elements<'v>(a: &Val<'v>, b: &Val<'v>, budget: &mut CostBudget) -> Result<Ordering> {
     budget.charge_scan(a.byte_len().min(b.byte_len()))?;
     operators::try_compare(a, b)?.ok_or_else(|| {
-        eval_error(format!(
-            "no such overload: cannot compare {} with {}",
+        overload_error(format!(
+            "cannot compare {} with {}",
             a.type_name(),
             b.type_name()
         ))

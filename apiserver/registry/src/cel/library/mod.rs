@@ -12,7 +12,7 @@ mod strings;
 pub(super) mod time;
 
 use super::value::Val;
-use super::{CostBudget, EvalError, fail};
+use super::{CostBudget, EvalError, overload_error};
 
 type Result<T> = std::result::Result<T, EvalError>;
 
@@ -46,7 +46,7 @@ pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut CostBudget) ->
         return Ok(value);
     }
     let types: Vec<&str> = args.iter().map(Val::type_name).collect();
-    fail(format!("no such overload: {name}({})", types.join(", ")))
+    Err(overload_error(format!("{name}({})", types.join(", "))))
 }
 
 fn call_any<'v>(

@@ -2,7 +2,7 @@
 
 use super::{CallResult, CostBudget, Result, formatting};
 use crate::cel::value::Val;
-use crate::cel::{eval_error, fail, regex_cache};
+use crate::cel::{eval_error, fail, overload_error, regex_cache};
 use crate::schema::format;
 use crate::validation::names::{self, NameRule};
 
@@ -255,7 +255,7 @@ fn join<'v>(list: &Val<'v>, separator: &str, budget: &mut CostBudget) -> Result<
     let mut joined = String::new();
     for (index, item) in list.items(budget)?.iter().enumerate() {
         let Val::String(text) = item else {
-            return fail(format!("no such overload: join of {}", item.type_name()));
+            return Err(overload_error(format!("join of {}", item.type_name())));
         };
         budget.charge_ticks(separator.len() + text.len())?;
         if index > 0 {
