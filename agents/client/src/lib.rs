@@ -2,6 +2,7 @@
 //!
 //! - [`api`]: the gRPC client, with failover between servers, retries by error code, and fenced
 //!   writes.
+//! - [`reflector`]: the list-and-watch loop.
 //! - [`rest`]: REST requests over the gRPC client's connections.
 //! - [`kube`]: the HTTP client of commands and benchmarks, which works with any Kubernetes server.
 //! - [`kubeconfig`]: reads and edits kubeconfig files.
@@ -27,6 +28,7 @@ pub mod headers;
 pub mod kube;
 pub mod kubeconfig;
 pub mod metrics;
+pub mod reflector;
 pub mod rest;
 mod server_probe;
 mod task;

@@ -5,18 +5,19 @@
 //! is deleted, and no owner of such a kind counts as missing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIResource, ListMeta, ObjectMeta};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision};
 use kontiki_client::AbortOnDrop;
-use kontiki_client::api::{ATTEMPT_TIMEOUT, Client, Scope, WatchEvent, jittered};
+use kontiki_client::api::{ATTEMPT_TIMEOUT, Client, Scope, WatchEvent};
 use kontiki_client::error::ApiError;
+use kontiki_client::reflector::{self, Events, Failure, ListWatch, Recovery, Reset, Signals};
 use kontiki_client::rest::Request;
 use kontiki_control::cluster_state::{GraphEntry, ObjectId};
 use kontiki_control::controllers::cluster::gc;
@@ -35,6 +36,9 @@ use crate::aggregated_scale::path_segment;
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// The shortest time between two discoveries, or two lists of one kind.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(MIN_INTERVAL, DISCOVERY_INTERVAL);
+/// A kind is reported when the back-off reaches its maximum, which takes this many lists.
+const LISTS_BEFORE_WARNING: u32 = 5;
 const PAGE_OBJECTS: usize = 500;
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -116,11 +120,12 @@ fn update_informers(
     for (kind, path) in &found.kinds {
         informers.entry(*kind).or_insert_with(|| {
             let informer = Informer {
+                caches: caches.clone(),
                 client: client.clone(),
                 kind: *kind,
                 path: path.clone(),
             };
-            let start = move |caches| informer.clone().run(caches);
+            let start = move |_| informer.clone().run();
             (path.clone(), caches.spawn_supervised("aggregated", start))
         });
     }
@@ -220,6 +225,7 @@ fn remove_unlisted(caches: &Caches, kind: Kind, listed: &BTreeSet<ObjectKey>) {
 
 #[derive(Clone)]
 struct Informer {
+    caches: Arc<Caches>,
     client: Client,
     kind: Kind,
     /// The REST path of the kind's objects in all namespaces.
@@ -227,25 +233,10 @@ struct Informer {
 }
 
 impl Informer {
-    async fn run(self, caches: Arc<Caches>) {
-        caches.state_mut().graph.set_watched(self.kind, false);
-        let mut backoff = MIN_INTERVAL;
-        loop {
-            let started = caches.env.now_mono();
-            let Err(error) = self.list_and_watch(&caches).await;
-            caches.state_mut().graph.set_watched(self.kind, false);
-            if caches.env.now_mono().since(started) > DISCOVERY_INTERVAL {
-                backoff = MIN_INTERVAL;
-            } else if backoff < DISCOVERY_INTERVAL {
-                backoff = (backoff * 2).min(DISCOVERY_INTERVAL);
-                if backoff == DISCOVERY_INTERVAL {
-                    let path = &self.path;
-                    tracing::warn!(path, %error, "cannot garbage-collect these objects; retrying");
-                }
-            }
-            let delay = jittered(backoff, caches.env.random_u64());
-            caches.env.sleep(delay).await;
-        }
+    async fn run(self) {
+        self.caches.state_mut().graph.set_watched(self.kind, false);
+        let env = self.caches.env.clone();
+        reflector::run(self, &*env, Signals::default()).await;
     }
 
     /// Ignores an object without a UID or a numeric `resourceVersion`, because a write to it could
@@ -259,9 +250,18 @@ impl Informer {
         let is_usable = |it: &GraphEntry| !it.uid.0.is_empty() && it.revision > Revision::ZERO;
         (id, entry.filter(|entry| exists && is_usable(entry)))
     }
+}
+
+impl ListWatch for Informer {
+    type Event = (WatchEvent, Revision);
+
+    const RELIST_BACKOFF: Backoff = BACKOFF;
+    const RELIST_BACKOFF_RESET: Reset = Reset::Uptime(DISCOVERY_INTERVAL);
+    const RESUME_BACKOFF: Backoff = BACKOFF;
 
     /// Uses REST, because a list through gRPC must fit into one response.
-    async fn list(&self, caches: &Caches) -> Result<Revision, ApiError> {
+    async fn list(&mut self) -> Result<Revision, ApiError> {
+        let caches = &*self.caches;
         let mut listed = BTreeSet::new();
         let mut token = String::new();
         loop {
@@ -289,26 +289,38 @@ impl Informer {
         }
     }
 
-    async fn list_and_watch(&self, caches: &Caches) -> Result<Infallible, ApiError> {
-        let revision = self.list(caches).await?;
-        let scope = Scope::default();
-        let mut watch = self.client.watch(self.kind, &scope, revision).await?;
-        caches.state_mut().graph.set_watched(self.kind, true);
-        caches.resync_controller(&gc::CONTROLLER);
-        while let Some(event) = watch.next().await? {
-            let (object, exists) = match event {
-                WatchEvent::Upsert(object) => (object, true),
-                WatchEvent::Removed(object) => (object, false),
-                WatchEvent::Bookmark(_) => continue,
-            };
-            let object: PartialObjectMetadata = object.parse()?;
-            observe(caches, vec![self.change(&object.metadata, exists)]);
-            caches.queue.wait_for_capacity().await;
+    async fn watch(&mut self, after: Revision) -> Result<Events<Self::Event>, ApiError> {
+        let watch = self
+            .client
+            .watch(self.kind, &Scope::default(), after)
+            .await?;
+        self.caches.state_mut().graph.set_watched(self.kind, true);
+        self.caches.resync_controller(&gc::CONTROLLER);
+        Ok(reflector::events_of(watch))
+    }
+
+    async fn apply(
+        &mut self,
+        (event, revision): Self::Event,
+    ) -> Result<Option<Revision>, ApiError> {
+        let (object, exists) = match event {
+            WatchEvent::Upsert(object) => (object, true),
+            WatchEvent::Removed(object) => (object, false),
+            WatchEvent::Bookmark(_) => return Ok(Some(revision)),
+        };
+        let object: PartialObjectMetadata = object.parse()?;
+        observe(&self.caches, vec![self.change(&object.metadata, exists)]);
+        self.caches.queue.wait_for_capacity().await;
+        Ok(Some(revision))
+    }
+
+    /// Never resumes, because an aggregated API need not keep a history.
+    fn recover(&mut self, failure: &Failure) -> Recovery {
+        self.caches.state_mut().graph.set_watched(self.kind, false);
+        if failure.relists == LISTS_BEFORE_WARNING {
+            let error = &failure.error;
+            tracing::warn!(path = self.path, %error, "cannot garbage-collect these objects; retrying");
         }
-        Err(ApiError::new(
-            "watch",
-            Code::Unavailable,
-            "the API ended it",
-        ))
+        Recovery::Relist
     }
 }

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision, Uid};
-use kontiki_client::api::jittered;
 use kontiki_client::error::ApiError;
+use kontiki_client::reflector::{self, Events, Failure, ListWatch, Recovery, Reset, Signals};
 use kontiki_control::Kind;
 use kontiki_control::cluster_state::{ClusterState, GraphEntry, ObjectId};
 use kontiki_control::controllers::ReconcileRequest;
@@ -28,34 +30,20 @@ use crate::containment::Work;
 /// The group and the resource.
 pub(super) const API_SERVICES: (&str, &str) = ("apiregistration.k8s.io", "apiservices");
 const CRDS: (&str, &str) = ("apiextensions.k8s.io", "customresourcedefinitions");
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
 
 /// Runs the informer until the future is dropped.
 pub(super) async fn run(caches: Arc<Caches>) {
-    let mut backoff = Duration::from_millis(20);
-    let mut synced_revision = Revision::ZERO;
-    loop {
-        let previous_revision = synced_revision;
-        let error = consume_stream(&caches, &mut synced_revision).await.err();
-        if let Some(error) = error {
-            if error.code == Code::Compacted {
-                synced_revision = Revision::ZERO;
-            }
-            if error.code == Code::Internal {
-                set_error(&caches, Some(error.to_string()));
-                caches.progressed.notify_waiters();
-            }
-            tracing::debug!(%error, %synced_revision, "resuming metadata watch");
-        }
-        backoff = if synced_revision > previous_revision {
-            Duration::from_millis(20)
-        } else {
-            (backoff * 2).min(Duration::from_secs(2))
-        };
-        caches
-            .env
-            .sleep(jittered(backoff, caches.env.random_u64()))
-            .await;
-    }
+    let signals = Signals {
+        reconnect: Some(&caches.reconnect),
+        relist: None,
+    };
+    let informer = Informer {
+        caches: caches.clone(),
+        synced_revision: Revision::ZERO,
+        stale_ids: BTreeSet::new(),
+    };
+    reflector::run(informer, &*caches.env, signals).await;
 }
 
 /// Records why the informer is failing, or that it works. The node feed has no versions while it
@@ -67,31 +55,41 @@ fn set_error(caches: &Caches, error: Option<String>) {
     }
 }
 
-/// Applies the messages of one stream. `synced_revision` is the revision up to which all changes
-/// have been applied, or zero before the initial listing.
-async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Result<(), ApiError> {
-    let to_api_error = |status: &tonic::Status| ApiError::from_status("survey", status);
-    let mut reconnect = std::pin::pin!(caches.reconnect.notified());
-    let mut stream = caches.client.watch_metadata(*synced_revision).await?;
-    // Cached objects that the initial listing does not contain have been deleted.
-    let mut stale_ids: BTreeSet<ObjectId> = if *synced_revision == Revision::ZERO {
-        caches
-            .state()
-            .graph
-            .all()
-            .filter(|(id, _)| !id.kind.is_aggregated())
-            .map(|(id, _)| id.clone())
-            .collect()
-    } else {
-        BTreeSet::new()
-    };
-    loop {
-        let message = tokio::select! {
-            message = stream.message() => message.map_err(|status| to_api_error(&status))?,
-            // An unfinished listing would have to start over.
-            () = &mut reconnect, if *synced_revision > Revision::ZERO => None,
-        };
-        let Some(message) = message else { break };
+struct Informer {
+    caches: Arc<Caches>,
+    /// The revision up to which all changes have been applied, or zero during the initial listing.
+    synced_revision: Revision,
+    /// The cached objects that the initial listing has not contained so far. Those that remain at
+    /// its end have been deleted.
+    stale_ids: BTreeSet<ObjectId>,
+}
+
+impl ListWatch for Informer {
+    type Event = pb::SurveyResponse;
+
+    const RELIST_BACKOFF: Backoff = BACKOFF;
+    const RELIST_BACKOFF_RESET: Reset = Reset::Event;
+    const RESUME_BACKOFF: Backoff = BACKOFF;
+
+    /// The listing is the start of the stream.
+    async fn list(&mut self) -> Result<Revision, ApiError> {
+        Ok(Revision::ZERO)
+    }
+
+    async fn watch(&mut self, after: Revision) -> Result<Events<Self::Event>, ApiError> {
+        self.synced_revision = after;
+        let stream = self.caches.client.watch_metadata(after).await?;
+        if after == Revision::ZERO {
+            let state = self.caches.state();
+            let ids = state.graph.all().map(|(id, _)| id);
+            self.stale_ids = ids.filter(|id| !id.kind.is_aggregated()).cloned().collect();
+        }
+        let to_api_error = |status: tonic::Status| ApiError::from_status("survey", &status);
+        Ok(stream.map_err(to_api_error).boxed())
+    }
+
+    async fn apply(&mut self, message: Self::Event) -> Result<Option<Revision>, ApiError> {
+        let caches = &*self.caches;
         for kind in message.kinds {
             register_kind(caches, kind);
         }
@@ -101,29 +99,39 @@ async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Resu
             .filter_map(|object| to_graph_entry(caches, object))
             .collect();
         for (id, _) in &entries {
-            stale_ids.remove(id);
+            self.stale_ids.remove(id);
         }
         let revision = Revision::new(message.revision);
-        if *synced_revision == Revision::ZERO {
+        let ends_listing = self.synced_revision == Revision::ZERO && revision > Revision::ZERO;
+        if ends_listing {
             let listed_at = &caches.metadata_listed_at;
             listed_at.fetch_max(revision.get(), Ordering::AcqRel);
-        }
-        if revision > Revision::ZERO {
-            entries.extend(
-                std::mem::take(&mut stale_ids)
-                    .into_iter()
-                    .map(|id| (id, None)),
-            );
+            let deleted = std::mem::take(&mut self.stale_ids);
+            entries.extend(deleted.into_iter().map(|id| (id, None)));
         }
         apply_metadata(caches, entries, revision);
-        if *synced_revision == Revision::ZERO && revision > Revision::ZERO {
+        if ends_listing {
             // A list does not show the objects that were charged and deleted before it.
             caches.resync_controller(&quota::CONTROLLER);
         }
-        *synced_revision = revision.max(*synced_revision);
+        let has_advanced = revision > self.synced_revision;
+        self.synced_revision = revision.max(self.synced_revision);
         caches.queue.wait_for_capacity().await;
+        Ok(has_advanced.then_some(revision))
     }
-    Ok(())
+
+    fn recover(&mut self, Failure { error, .. }: &Failure) -> Recovery {
+        if error.code == Code::Internal {
+            set_error(&self.caches, Some(error.to_string()));
+            self.caches.progressed.notify_waiters();
+        }
+        tracing::debug!(%error, synced_revision = %self.synced_revision, "resuming metadata watch");
+        // Listing every object of the cluster is too expensive for any other error.
+        match error.code {
+            Code::Compacted => Recovery::Relist,
+            _ => Recovery::Resume,
+        }
+    }
 }
 
 fn register_kind(caches: &Caches, kind: pb::KindNames) {

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kontiki_base::backoff::Backoff;
 use kontiki_base::code::Retry;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision};
-use kontiki_client::api::{Scope, WatchEvent, jittered};
+use kontiki_client::api::{Scope, WatchEvent};
 use kontiki_client::error::ApiError;
+use kontiki_client::reflector::{self, Events, Failure, ListWatch, Recovery, Reset, Signals, Step};
 use kontiki_control::controllers::policy::quota;
 use kontiki_control::kind::CachePolicy;
 use kontiki_control::{Kind, meta};
@@ -24,33 +26,69 @@ const UNSERVED_KIND_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Lists and watches a kind until the future is dropped.
 pub(super) async fn run(caches: Arc<Caches>, kind: Kind) {
-    let mut backoff = Duration::from_millis(20);
-    loop {
-        let list_result = list(&caches, kind).await;
-        let list_succeeded = list_result.is_ok();
-        let error = match list_result {
-            Ok(from) => {
-                backoff = Duration::from_millis(20);
-                watch(&caches, kind, from).await
-            }
-            Err(error) => error,
-        };
-        let not_served = matches!(
+    let signals = Signals {
+        reconnect: Some(&caches.reconnect),
+        relist: Some(&caches.progress[kind.index()].relist),
+    };
+    let informer = Informer {
+        caches: caches.clone(),
+        kind,
+    };
+    reflector::run(informer, &*caches.env, signals).await;
+}
+
+struct Informer {
+    caches: Arc<Caches>,
+    kind: Kind,
+}
+
+impl ListWatch for Informer {
+    type Event = (WatchEvent, Revision);
+
+    const RELIST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
+    const RELIST_BACKOFF_RESET: Reset = Reset::List;
+    const RESUME_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+
+    async fn list(&mut self) -> Result<Revision, ApiError> {
+        list(&self.caches, self.kind).await
+    }
+
+    async fn watch(&mut self, after: Revision) -> Result<Events<Self::Event>, ApiError> {
+        let scope = watch_scope(self.kind);
+        let watch = self.caches.client.watch(self.kind, &scope, after).await?;
+        Ok(reflector::events_of(watch))
+    }
+
+    async fn apply(
+        &mut self,
+        (event, revision): Self::Event,
+    ) -> Result<Option<Revision>, ApiError> {
+        handle_watch_event(&self.caches, self.kind, event, revision);
+        self.caches.queue.wait_for_capacity().await;
+        Ok(Some(revision))
+    }
+
+    fn recover(&mut self, failure: &Failure) -> Recovery {
+        let kind = self.kind;
+        let error = &failure.error;
+        let revision = &self.caches.progress[kind.index()].revision;
+        if failure.is_resumable() {
+            let after = revision.load(Ordering::Relaxed);
+            tracing::debug!(%kind, %error, after, "resuming watch");
+            return Recovery::Resume;
+        }
+        if matches!(
             error.code,
             Code::NotFound | Code::MethodNotAllowed | Code::Unimplemented
-        );
-        if not_served {
+        ) {
             tracing::info!(%kind, %error, "kind is not served");
-            caches.progress[kind.index()]
-                .revision
-                .store(i64::MAX, Ordering::Release);
-            notify_progress(&caches, kind);
-            caches.env.sleep(UNSERVED_KIND_RETRY_INTERVAL).await;
-            continue;
+            revision.store(i64::MAX, Ordering::Release);
+            notify_progress(&self.caches, kind);
+            return Recovery::RelistAfter(UNSERVED_KIND_RETRY_INTERVAL);
         }
         // A relist that a watch requests is routine. A list can keep failing forever and blocks
         // the controllers, so the operator needs to see the cause.
-        if !list_succeeded {
+        if failure.step == Step::List {
             tracing::warn!(
                 %kind,
                 %error,
@@ -59,11 +97,7 @@ pub(super) async fn run(caches: Arc<Caches>, kind: Kind) {
         } else if error.code.retry() != Retry::AfterRelist {
             tracing::warn!(%kind, %error, "watch failed; relisting");
         }
-        caches
-            .env
-            .sleep(jittered(backoff, caches.env.random_u64()))
-            .await;
-        backoff = (backoff * 2).min(Duration::from_secs(5));
+        Recovery::Relist
     }
 }
 
@@ -98,55 +132,6 @@ async fn list(caches: &Caches, kind: Kind) -> Result<Revision, ApiError> {
     }
     notify_progress(caches, kind);
     Ok(revision)
-}
-
-/// Applies changes after `from`, resuming the watch after transient errors. Returns the error
-/// that requires a relist.
-async fn watch(caches: &Caches, kind: Kind, from: Revision) -> ApiError {
-    let progress = &caches.progress[kind.index()];
-    let mut backoff = Duration::from_millis(20);
-    loop {
-        let after = Revision::new(progress.revision.load(Ordering::Acquire)).max(from);
-        let mut reconnect = std::pin::pin!(caches.reconnect.notified());
-        let mut watch = match caches.client.watch(kind, &watch_scope(kind), after).await {
-            Ok(watch) => watch,
-            Err(error) => return error,
-        };
-        let watch_error = loop {
-            let next = tokio::select! {
-                next = watch.next() => next,
-                () = &mut reconnect => break None,
-                () = progress.relist.notified() => {
-                    return ApiError::new("watch", Code::Compacted, "a relist was requested")
-                }
-            };
-            match next {
-                Ok(Some(event)) => {
-                    backoff = Duration::from_millis(20);
-                    handle_watch_event(caches, kind, event, watch.resume_revision());
-                    caches.queue.wait_for_capacity().await;
-                }
-                Ok(None) => break None,
-                Err(error) => break Some(error),
-            }
-        };
-        if let Some(error) = watch_error {
-            if !matches!(error.code.retry(), Retry::OtherNode | Retry::Backoff) {
-                return error;
-            }
-            tracing::debug!(
-                %kind,
-                %error,
-                after = progress.revision.load(Ordering::Relaxed),
-                "resuming watch"
-            );
-        }
-        caches
-            .env
-            .sleep(jittered(backoff, caches.env.random_u64()))
-            .await;
-        backoff = (backoff * 2).min(Duration::from_secs(2));
-    }
 }
 
 fn handle_watch_event(caches: &Caches, kind: Kind, event: WatchEvent, resume_revision: Revision) {

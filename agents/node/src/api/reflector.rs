@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::Revision;
-use kontiki_base::code::Retry;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
-use kontiki_client::api::{Client, Object, Scope, WatchEvent, jittered, key_of};
+use kontiki_client::api::{Client, Object, Scope, WatchEvent, key_of};
 use kontiki_client::error::ApiError;
+use kontiki_client::reflector::{self, Events, Failure, ListWatch, Recovery, Reset, Signals, Step};
 use kontiki_model::Kind;
 use serde_json::Value;
 
-/// Initial and maximum backoff between attempts. Many nodes watch the same resource, and they all
-/// reconnect to a server that has restarted.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(5));
+/// Many nodes watch the same resource, and they all reconnect to a server that has restarted.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 
 /// A change that the reflector reports to its consumer.
 #[derive(Debug)]
@@ -34,80 +34,71 @@ pub async fn run_reflector(
     env: &Arc<dyn Env>,
     kind: Kind,
     scope: &Scope,
-    mut on_event: impl FnMut(ReflectorEvent) + Send,
+    on_event: impl FnMut(ReflectorEvent) + Send,
 ) {
-    let mut backoff = RETRY_BACKOFF.0;
-    loop {
-        match client.list(kind, scope).await {
-            Ok((revision, objects)) => {
-                on_event(ReflectorEvent::Replace(objects));
-                let (error, made_progress) =
-                    watch_from(client, env, (kind, scope), revision, &mut on_event).await;
-                if made_progress {
-                    backoff = RETRY_BACKOFF.0;
-                }
-                tracing::debug!(%kind, %error, "cannot resume the watch; relisting");
-            }
-            Err(error) => {
-                tracing::warn!(
-                    %kind,
-                    %error,
-                    "list failed; the node keeps using its cached objects"
-                )
-            }
-        }
-        env.sleep(jittered(backoff, env.random_u64())).await;
-        backoff = (backoff * 2).min(RETRY_BACKOFF.1);
-    }
+    let source = Source {
+        client: client.clone(),
+        kind,
+        scope: scope.clone(),
+        on_event,
+    };
+    reflector::run(source, &**env, Signals::default()).await;
 }
 
-/// Watches from the revision `after` and reconnects as needed, until the revision is compacted or
-/// the request is rejected. Returns that error, and whether any event was received.
-async fn watch_from(
-    client: &Client,
-    env: &Arc<dyn Env>,
-    target: (Kind, &Scope),
-    mut after: Revision,
-    on_event: &mut (impl FnMut(ReflectorEvent) + Send),
-) -> (ApiError, bool) {
-    let mut backoff = RETRY_BACKOFF.0;
-    let mut made_progress = false;
-    loop {
-        let mut stream = match client.watch(target.0, target.1, after).await {
-            Ok(stream) => stream,
-            Err(error) => return (error, made_progress),
-        };
-        let stream_error = loop {
-            match stream.next().await {
-                Ok(Some(event)) => {
-                    (backoff, made_progress) = (RETRY_BACKOFF.0, true);
-                    dispatch_event(target.0, event, on_event);
-                }
-                Ok(None) => break None,
-                Err(error) => break Some(error),
-            }
-        };
-        after = stream.resume_revision();
-        if let Some(error) = stream_error
-            && !matches!(error.code.retry(), Retry::OtherNode | Retry::Backoff)
-        {
-            return (error, made_progress);
-        }
-        env.sleep(jittered(backoff, env.random_u64())).await;
-        backoff = (backoff * 2).min(RETRY_BACKOFF.1);
-    }
+struct Source<F> {
+    client: Client,
+    kind: Kind,
+    scope: Scope,
+    on_event: F,
 }
 
-fn dispatch_event(kind: Kind, event: WatchEvent, on_event: &mut impl FnMut(ReflectorEvent)) {
-    match event {
-        WatchEvent::Upsert(object) => on_event(ReflectorEvent::Upsert(object)),
-        WatchEvent::Removed(object) => match object.parse::<Value>() {
-            Ok(last_state) => on_event(ReflectorEvent::Delete(key_of(&last_state))),
-            Err(error) => {
-                tracing::warn!(%kind, %error, "cannot parse the name of a deleted object")
-            }
-        },
-        WatchEvent::Bookmark(_) => {}
+impl<F: FnMut(ReflectorEvent) + Send> ListWatch for Source<F> {
+    type Event = (WatchEvent, Revision);
+
+    const RELIST_BACKOFF: Backoff = BACKOFF;
+    const RELIST_BACKOFF_RESET: Reset = Reset::Event;
+    const RESUME_BACKOFF: Backoff = BACKOFF;
+
+    async fn list(&mut self) -> Result<Revision, ApiError> {
+        let (revision, objects) = self.client.list(self.kind, &self.scope).await?;
+        (self.on_event)(ReflectorEvent::Replace(objects));
+        Ok(revision)
+    }
+
+    async fn watch(&mut self, after: Revision) -> Result<Events<Self::Event>, ApiError> {
+        let watch = self.client.watch(self.kind, &self.scope, after).await?;
+        Ok(reflector::events_of(watch))
+    }
+
+    async fn apply(
+        &mut self,
+        (event, revision): Self::Event,
+    ) -> Result<Option<Revision>, ApiError> {
+        match event {
+            WatchEvent::Upsert(object) => (self.on_event)(ReflectorEvent::Upsert(object)),
+            WatchEvent::Removed(object) => match object.parse::<Value>() {
+                Ok(last_state) => (self.on_event)(ReflectorEvent::Delete(key_of(&last_state))),
+                Err(error) => {
+                    tracing::warn!(kind = %self.kind, %error, "cannot parse the name of a deleted object")
+                }
+            },
+            WatchEvent::Bookmark(_) => {}
+        }
+        Ok(Some(revision))
+    }
+
+    fn recover(&mut self, failure: &Failure) -> Recovery {
+        let kind = self.kind;
+        let error = &failure.error;
+        if failure.is_resumable() {
+            return Recovery::Resume;
+        }
+        if failure.step == Step::List {
+            tracing::warn!(%kind, %error, "list failed; the node keeps using its cached objects");
+        } else {
+            tracing::debug!(%kind, %error, "cannot resume the watch; relisting");
+        }
+        Recovery::Relist
     }
 }
 
