@@ -6,16 +6,17 @@ use std::collections::BTreeSet;
 use kontiki_base::limits;
 use kontiki_tree::{Value, json};
 
-use crate::accessor::Object;
 use crate::authz::User;
 use crate::disabled_fields::Precedent;
 use crate::field::{Errors, Path};
-use crate::json::{at, copy_at, ensure_map, min_json_len, remove_at, semantic_eq, set_at, str_at};
+use crate::json::{
+    at, copy_at, ensure_map, int_at, min_json_len, remove_at, semantic_eq, set_at, str_at,
+};
 use crate::resource_type::{ResourceType, Subresource};
 use crate::status::Status;
 use crate::strategy::{GenerationPolicy, StatusMetadataPolicy};
 use crate::validation::field_value::FieldValue;
-use crate::{disabled_fields, field, gaps, stored_form, validation};
+use crate::{disabled_fields, gaps, stored_form, validation};
 
 /// Server-provided inputs for creating an object.
 #[derive(Clone, Debug)]
@@ -59,7 +60,7 @@ pub fn prepare_create(
     obj: &mut Value,
     ctx: &CreateContext<'_>,
 ) -> Result<(), Status> {
-    let object_namespace = field!(Object.metadata.namespace).get(obj);
+    let object_namespace = str_at(obj, &["metadata", "namespace"]);
     if resource_type.namespaced && !object_namespace.is_empty() && object_namespace != ctx.namespace
     {
         return Err(Status::bad_request(
@@ -148,8 +149,8 @@ fn set_time_defaults(resource_type: &ResourceType, obj: &mut Value, old: &Value,
 }
 
 fn generate_name(obj: &mut Value, suffix: &str) {
-    let prefix = field!(Object.metadata.generateName).get(obj);
-    if !field!(Object.metadata.name).get(obj).is_empty() || prefix.is_empty() {
+    let prefix = str_at(obj, &["metadata", "generateName"]);
+    if !str_at(obj, &["metadata", "name"]).is_empty() || prefix.is_empty() {
         return;
     }
     let mut end = prefix.len().min(MAX_GENERATE_NAME_BYTES);
@@ -157,7 +158,7 @@ fn generate_name(obj: &mut Value, suffix: &str) {
         end -= 1;
     }
     let name = format!("{}{suffix}", &prefix[..end]);
-    field!(Object.metadata.name).set(obj, json!(name));
+    set_at(obj, &["metadata", "name"], json!(name));
 }
 
 /// Removes owner references that are exact duplicates.
@@ -193,7 +194,7 @@ fn reject_if_invalid(
     } else {
         Err(Status::invalid(
             resource_type,
-            field!(Object.metadata.name).get(obj),
+            str_at(obj, &["metadata", "name"]),
             errors,
         ))
     }
@@ -226,7 +227,7 @@ pub fn prepare_update(
         }
     }
     if !resource_type.namespaced {
-        field!(Object.metadata.namespace).remove(obj);
+        remove_at(obj, &["metadata", "namespace"]);
     }
     dedup_owner_references(obj);
     let is_status = restrict_to_endpoint(resource_type, obj, old, sub);
@@ -249,8 +250,12 @@ pub fn prepare_update(
     }
     ensure_status(resource_type, obj);
     if !is_status && should_bump_generation(resource_type, obj, old) {
-        let generation = field!(Object.metadata.generation).get(old).unwrap_or(0);
-        field!(Object.metadata.generation).set(obj, json!(generation.saturating_add(1)));
+        let generation = int_at(old, &["metadata", "generation"]).unwrap_or(0);
+        set_at(
+            obj,
+            &["metadata", "generation"],
+            json!(generation.saturating_add(1)),
+        );
     }
     let mut errors = Errors::default();
     // Upstream validates metadata twice, once generically and once in the kind's own validation,
@@ -336,7 +341,7 @@ fn restrict_to_endpoint(
     let metadata = take_subresource_metadata(resource_type, sub, obj, old);
     let value = remove_at(obj, owned).unwrap_or_default();
     obj.clone_from(old);
-    field!(Object.metadata).set(obj, metadata);
+    set_at(obj, &["metadata"], metadata);
     set_at(obj, owned, value);
     sub.name == "status" || sub.name == "approval" || sub.name == "finalize"
 }
@@ -358,14 +363,14 @@ fn take_subresource_metadata(
     for field in preserved {
         copy_at(obj, old, &["metadata", field]);
     }
-    field!(Object.metadata).remove(obj).unwrap_or_default()
+    remove_at(obj, &["metadata"]).unwrap_or_default()
 }
 
 /// Keeps only the resource and resize policy changes of a `resize` request. If the request lists
 /// different containers, the whole list is kept, so that pod validation rejects it.
 fn restrict_to_resize(obj: &mut Value, old: &Value) -> bool {
     let requested = std::mem::replace(obj, old.clone());
-    field!(Object.metadata.managedFields).copy(obj, &requested);
+    copy_at(obj, &requested, &["metadata", "managedFields"]);
     for field in ["containers", "initContainers"] {
         let new_containers = crate::json::list_at(&requested, &["spec", field]);
         let containers = crate::json::list_mut(obj, &["spec", field]);

@@ -44,13 +44,11 @@
 //! - [`cel`]: evaluation of user-written CEL expressions.
 //! - [`schema`]: the generated schema of the built-in API, with type checks, unknown field
 //!   detection and pruning.
-//! - [`validation`], [`field`](mod@field): validation that several kinds share, and field errors.
+//! - [`validation`], [`field`]: validation that several kinds share, and field errors.
 //! - `attributes`: the user and the target of a request.
-//! - [`accessor`]: fields of built-in objects, checked by the compiler. Prefer it to [`json`].
 //! - [`json`], [`time`], [`quantity`]: JSON accessors, timestamps and resource quantities.
 //! - [`partial_json`]: parsing only some fields of an object.
 
-pub mod accessor;
 pub mod admission;
 pub mod aggregation;
 mod attributes;

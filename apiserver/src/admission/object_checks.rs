@@ -1,9 +1,7 @@
 //! Checks that every submitted object must pass, whatever its resource.
 
 use kontiki_base::{Code, limits};
-use kontiki_registry::accessor::Object;
-use kontiki_registry::field;
-use kontiki_registry::json;
+use kontiki_registry::json::{nesting_depth, set_at, str_at};
 use kontiki_registry::status::Status;
 use kontiki_tree::Value;
 
@@ -13,7 +11,7 @@ use crate::storage::Target;
 /// Rejects an object that is nested too deeply to be read back from the store. `managedFields`
 /// nests deeper than the fields that it describes.
 pub(crate) fn check_depth(object: &Value) -> Result<()> {
-    if json::nesting_depth(object) > limits::MAX_OBJECT_DEPTH {
+    if nesting_depth(object) > limits::MAX_OBJECT_DEPTH {
         return Err(Status::new(
             Code::TooLarge,
             format!(
@@ -28,14 +26,14 @@ pub(crate) fn check_depth(object: &Value) -> Result<()> {
 /// Checks that the object's name and namespace match the URL, and fills them in if they are
 /// missing.
 pub(crate) fn check_identity(target: &Target, object: &mut Value) -> Result<()> {
-    let name = field!(Object.metadata.name).get(object);
+    let name = str_at(object, &["metadata", "name"]);
     if !name.is_empty() && name != target.name {
         return Err(Status::bad_request(format!(
             "the name of the object ({name}) does not match the name on the URL ({})",
             target.name
         )));
     }
-    field!(Object.metadata.name).set(object, target.name.as_str());
+    set_at(object, &["metadata", "name"], target.name.as_str().into());
     check_namespace(target, object)
 }
 
@@ -44,12 +42,16 @@ pub(crate) fn check_namespace(target: &Target, object: &mut Value) -> Result<()>
     if !target.resource_type.namespaced {
         return Ok(());
     }
-    let namespace = field!(Object.metadata.namespace).get(object);
+    let namespace = str_at(object, &["metadata", "namespace"]);
     if !namespace.is_empty() && namespace != target.namespace {
         return Err(Status::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         ));
     }
-    field!(Object.metadata.namespace).set(object, target.namespace.as_str());
+    set_at(
+        object,
+        &["metadata", "namespace"],
+        target.namespace.as_str().into(),
+    );
     Ok(())
 }

@@ -1,13 +1,12 @@
 //! The `pods/binding` subresource: assigns a pod to a node, which can happen only once.
 
 use kontiki_base::{Code, mutant};
-use kontiki_registry::accessor::core_v1::{Binding, Pod};
 use kontiki_registry::authz::User;
 use kontiki_registry::field::{Errors, Path};
+use kontiki_registry::json::{copy_at, list_at, remove_at, set_at, str_at};
 use kontiki_registry::status::{Details, Status};
 use kontiki_registry::validation::field_value::FieldValue;
 use kontiki_registry::validation::names;
-use kontiki_registry::{field, json};
 use kontiki_tree::{Value, json};
 
 use super::state::Subresources;
@@ -48,14 +47,14 @@ impl Subresources {
 }
 
 fn validate(pod: &str, binding: &Value) -> Result<()> {
-    let binding_name = field!(Binding.metadata.name).get(binding);
+    let binding_name = str_at(binding, &["metadata", "name"]);
     if !binding_name.is_empty() && binding_name != pod {
         return Err(Status::bad_request(
             "name in URL does not match name in Binding object",
         ));
     }
     let mut errors = Errors::default();
-    let kind = field!(Binding.target.kind).get(binding);
+    let kind = str_at(binding, &["target", "kind"]);
     if !matches!(kind, "" | "Node") {
         errors.unsupported(&Path::new("target.kind"), kind, &["Node", "<empty>"]);
     }
@@ -69,7 +68,7 @@ fn validate(pod: &str, binding: &Value) -> Result<()> {
 }
 
 fn assign_node(live: &Value, binding: &Value, now: &str) -> Result<Value> {
-    let name = field!(Pod.metadata.name).get(live);
+    let name = str_at(live, &["metadata", "name"]);
     let conflict = |reason: String| {
         let message = format!("Operation cannot be fulfilled on pods/binding {name:?}: {reason}");
         Err(Status::new(Code::Conflict, message).with_details(Details {
@@ -78,17 +77,17 @@ fn assign_node(live: &Value, binding: &Value, now: &str) -> Result<Value> {
             ..Details::default()
         }))
     };
-    if !field!(Pod.metadata.deletionTimestamp).get(live).is_empty() {
+    if !str_at(live, &["metadata", "deletionTimestamp"]).is_empty() {
         return conflict(format!(
             "pod {name} is being deleted, cannot be assigned to a host"
         ));
     }
-    let node = field!(Pod.spec.nodeName).get(live);
+    let node = str_at(live, &["spec", "nodeName"]);
     // Mutant M39: a pod that already has a node can be bound to another one.
     if mutant!("M39", !node.is_empty(), false) {
         return conflict(format!("pod {name} is already assigned to node {node:?}"));
     }
-    if !field!(Pod.spec.schedulingGates).get(live).is_empty() {
+    if !list_at(live, &["spec", "schedulingGates"]).is_empty() {
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
     let mut new = live.clone();
@@ -97,16 +96,20 @@ fn assign_node(live: &Value, binding: &Value, now: &str) -> Result<Value> {
             .as_str()
             .is_some_and(|t| !t.is_empty())
         {
-            json::copy_at(&mut new, binding, &["metadata", field]);
+            copy_at(&mut new, binding, &["metadata", field]);
         }
     }
     for field in ["annotations", "labels"] {
         for (key, value) in binding["metadata"][field].as_object().into_iter().flatten() {
-            json::set_at(&mut new, &["metadata", field, key], value.clone());
+            set_at(&mut new, &["metadata", field, key], value.clone());
         }
     }
-    field!(Pod.spec.nodeName).set(&mut new, field!(Binding.target.name).get(binding));
-    field!(Pod.status.nominatedNodeName).remove(&mut new);
+    set_at(
+        &mut new,
+        &["spec", "nodeName"],
+        str_at(binding, &["target", "name"]).into(),
+    );
+    remove_at(&mut new, &["status", "nominatedNodeName"]);
     set_condition(
         &mut new,
         json!({"type": "PodScheduled", "status": "True"}),

@@ -3,10 +3,9 @@
 use std::slice;
 
 use kontiki_base::Revision;
-use kontiki_registry::accessor::Object;
 use kontiki_registry::authz::User;
 use kontiki_registry::before_write::MAX_GENERATE_NAME_ATTEMPTS;
-use kontiki_registry::field;
+use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::{self, WriteDecision, WriteVerb};
 use kontiki_tree::Value;
@@ -41,10 +40,8 @@ impl Verbs {
         new: &NewObject,
         options: &WriteOptions,
     ) -> Result<WriteResult> {
-        let uses_generate_name = field!(Object.metadata.name).get(&new.body).is_empty()
-            && !field!(Object.metadata.generateName)
-                .get(&new.body)
-                .is_empty();
+        let uses_generate_name = str_at(&new.body, &["metadata", "name"]).is_empty()
+            && !str_at(&new.body, &["metadata", "generateName"]).is_empty();
         let _service_lock = self.lock_service_writes(&new.target.resource_type).await;
         let mut name_attempts = 0;
         for _ in 0..MAX_WRITE_ATTEMPTS {
@@ -152,7 +149,7 @@ impl Verbs {
             return Err(write_preconditions::rejection_status(
                 resource_type,
                 reason,
-                field!(Object.metadata.name).get(&new.body),
+                str_at(&new.body, &["metadata", "name"]),
                 &new.body,
                 None,
             ));
@@ -160,7 +157,7 @@ impl Verbs {
         let target = Target::new(
             resource_type,
             namespace,
-            field!(Object.metadata.name).get(&object),
+            str_at(&object, &["metadata", "name"]),
         );
         let value = self
             .converter

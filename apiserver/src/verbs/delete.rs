@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use kontiki_base::{Code, Revision};
-use kontiki_registry::accessor::Object;
 use kontiki_registry::authz::User;
 use kontiki_registry::delete::{self, DeleteDecision, DeleteOptions};
-use kontiki_registry::field;
+use kontiki_registry::json::str_at;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
@@ -274,7 +273,7 @@ impl Verbs {
             return Ok(());
         };
         match self.storage.read_fresh(target).await?.value {
-            Some(live) if field!(Object.metadata.uid).get(&live) == uid => Err(error),
+            Some(live) if str_at(&live, &["metadata", "uid"]) == uid => Err(error),
             _ => Ok(()),
         }
     }

@@ -5,8 +5,7 @@
 use std::slice;
 
 use kontiki_base::{Code, Revision};
-use kontiki_registry::accessor::Object;
-use kontiki_registry::field;
+use kontiki_registry::json::str_at;
 
 use super::commit::{CommitOutcome, PreparedWrite};
 use super::retry::{MAX_WRITE_ATTEMPTS, contention_error};
@@ -20,11 +19,7 @@ use crate::storage::versions::to_storage_version;
 
 /// Returns the write that marks the object, if `delete` both begins and ends a graceful deletion.
 fn mark_before(delete: &PreparedWrite, current: &LiveObject) -> Option<PreparedWrite> {
-    let is_terminating = |object| {
-        !field!(Object.metadata.deletionTimestamp)
-            .get(object)
-            .is_empty()
-    };
+    let is_terminating = |object| !str_at(object, &["metadata", "deletionTimestamp"]).is_empty();
     let is_first = is_terminating(&delete.object) && !is_terminating(current.value.as_ref()?);
     (delete.deleted && is_first).then(|| {
         let mut stored = to_storage_version(&delete.target.resource_type, delete.object.clone());
@@ -86,8 +81,8 @@ impl Verbs {
             let uid = current
                 .value
                 .as_ref()
-                .map(|live| field!(Object.metadata.uid).get(live));
-            if uid != Some(field!(Object.metadata.uid).get(&delete.object)) {
+                .map(|live| str_at(live, &["metadata", "uid"]));
+            if uid != Some(str_at(&delete.object, &["metadata", "uid"])) {
                 return Ok(revision);
             }
             revision = current.revision;

@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kontiki_base::kv::KeyValue;
 use kontiki_base::{Code, Revision, Term, limits};
-use kontiki_registry::accessor::Object;
 use kontiki_registry::authz::User;
 use kontiki_registry::delete::DeleteOptions;
-use kontiki_registry::field;
+use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
@@ -48,7 +47,7 @@ impl WriteOp<'_> {
     fn attribute(&self, error: Status) -> Status {
         let target = self.target();
         let name = match self {
-            Self::Create(new) => field!(Object.metadata.name).get(&new.body),
+            Self::Create(new) => str_at(&new.body, &["metadata", "name"]),
             _ => &target.name,
         };
         with_object_name(error, &target.resource_type.group_resource(), name)
