@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_base::env::WallMs;
 use kontiki_base::kv::{KeyValue, RangeReq};
 use kontiki_base::{Code, KeyRange};
 use kontiki_registry::admission::DefaultPlugin;
@@ -38,8 +39,12 @@ const MAX_QUOTA_ATTEMPTS: usize = 64;
 const QUOTA_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const QUOTA_STATUS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The context of each ResourceClaim that a transaction creates, by storage key.
-type ClaimContexts = BTreeMap<Bytes, ClaimContext>;
+/// What the charges of a transaction depend on, besides its objects.
+struct ChargeContext {
+    now: WallMs,
+    /// The context of each ResourceClaim that the transaction creates, by storage key.
+    claims: BTreeMap<Bytes, ClaimContext>,
+}
 
 /// Returns the writes that can consume quota.
 fn chargeable_writes(writes: &[PreparedWrite]) -> impl Iterator<Item = &PreparedWrite> {
@@ -66,11 +71,12 @@ fn charge_for(write: &PreparedWrite) -> Charge<'_> {
     )
 }
 
-/// Like [`charge_for`], but includes the amounts that depend on other objects.
-fn full_charge_for<'a>(write: &'a PreparedWrite, claims: &ClaimContexts) -> Charge<'a> {
+/// Like [`charge_for`], but takes the time and other objects into account.
+fn full_charge_for<'a>(write: &'a PreparedWrite, context: &ChargeContext) -> Charge<'a> {
     let mut charge = charge_for(write);
-    if let Some(context) = claims.get(&write.write.key) {
-        charge.add_extended_resources(context);
+    charge.exempt_overdue_pod(context.now);
+    if let Some(claim) = context.claims.get(&write.write.key) {
+        charge.add_extended_resources(claim);
     }
     charge
 }
@@ -81,7 +87,7 @@ fn charge_quotas(
     resource_type: &ResourceType,
     quotas: Vec<KeyValue>,
     writes: &[PreparedWrite],
-    claims: &ClaimContexts,
+    context: &ChargeContext,
 ) -> Result<Vec<KeyWrite>> {
     let mut charges = Vec::new();
     for kv in quotas {
@@ -100,7 +106,7 @@ fn charge_quotas(
         };
         let mut touched = false;
         for write in chargeable_writes(writes).filter(|write| write.target.namespace == namespace) {
-            let result = full_charge_for(write, claims).apply_to(&mut quota);
+            let result = full_charge_for(write, context).apply_to(&mut quota);
             touched |= result.map_err(|reason| {
                 Status::forbidden(
                     &write.target.resource_type,
@@ -142,14 +148,14 @@ impl Verbs {
         if namespaces.is_empty() {
             return self.commit_with(writes, &touches, options).await;
         }
-        let claims = self.claim_contexts(writes).await?;
-        self.wait_for_quota_status(writes, &namespaces, &claims)
+        let context = self.charge_context(writes).await?;
+        self.wait_for_quota_status(writes, &namespaces, &context)
             .await?;
         let _quota_locks = self.locks.quotas.lock_all(&namespaces).await;
         let resource_type = self.storage.builtin_type("", "v1", "resourcequotas");
         let mut quotas = self.read_quotas(&namespaces).await?;
         for _ in 0..MAX_QUOTA_ATTEMPTS {
-            let mut extra_writes = charge_quotas(&resource_type, quotas, writes, &claims)?;
+            let mut extra_writes = charge_quotas(&resource_type, quotas, writes, &context)?;
             extra_writes.extend(touches.iter().cloned());
             match self.commit_with(writes, &extra_writes, options).await? {
                 // Only the quotas have changed. Retry with their current state.
@@ -188,14 +194,15 @@ impl Verbs {
             &self.storage.builtin_type("", "v1", "resourcequotas"),
             self.read_quotas(&namespaces).await?,
             writes,
-            &self.claim_contexts(writes).await?,
+            &self.charge_context(writes).await?,
         )
         .map(drop)
     }
 
     /// Reads the DeviceClasses and the owner of each ResourceClaim that the writes create.
-    async fn claim_contexts(&self, writes: &[PreparedWrite]) -> Result<ClaimContexts> {
-        let mut contexts = ClaimContexts::new();
+    async fn charge_context(&self, writes: &[PreparedWrite]) -> Result<ChargeContext> {
+        let now = self.env.now_wall();
+        let mut claims = BTreeMap::new();
         let mut owners = BTreeSet::new();
         let creates_claim = |write: &&PreparedWrite| {
             let resource_type = &write.target.resource_type;
@@ -217,11 +224,12 @@ impl Verbs {
             if let Some(owner) = quota::extended_claim_owner(&write.object)
                 && owners.insert(owner)
             {
-                context.owner = self.paying_pod(&write.target, owner).await?;
+                let pod = self.paying_pod(&write.target, owner).await?;
+                context.owner = pod.filter(|pod| !quota::is_deletion_overdue(pod, now));
             }
-            contexts.insert(write.write.key.clone(), context);
+            claims.insert(write.write.key.clone(), context);
         }
-        Ok(contexts)
+        Ok(ChargeContext { now, claims })
     }
 
     /// Returns the pod with this name and UID if the new claim is the one for its extended
@@ -308,7 +316,7 @@ impl Verbs {
         &self,
         writes: &[PreparedWrite],
         namespaces: &BTreeSet<&str>,
-        claims: &ClaimContexts,
+        context: &ChargeContext,
     ) -> Result<()> {
         let start = self.env.now_mono();
         while self.env.now_mono().since(start) < QUOTA_STATUS_TIMEOUT {
@@ -316,7 +324,7 @@ impl Verbs {
             for write in chargeable_writes(writes)
                 .filter(|write| namespaces.contains(write.target.namespace.as_str()))
             {
-                let charge = full_charge_for(write, claims);
+                let charge = full_charge_for(write, context);
                 is_pending |= self
                     .cached_quotas(&write.target.namespace)
                     .await?

@@ -9,12 +9,11 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use kontiki_base::object::ObjectKey;
+use kontiki_machinery::quota::IMPLICIT_RESOURCE_PREFIX;
 
 use crate::meta;
 use crate::store::Store;
 
-/// Every DeviceClass provides the resource whose name is this prefix and the name of the class.
-pub const IMPLICIT_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 /// Has the value `true` on the ResourceClaim that was generated for a pod's extended resources.
 pub const CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
 
@@ -32,7 +31,7 @@ pub fn class_for<'a>(
     if !resource.contains('/') {
         return None;
     }
-    if let Some(name) = resource.strip_prefix(IMPLICIT_PREFIX) {
+    if let Some(name) = resource.strip_prefix(IMPLICIT_RESOURCE_PREFIX) {
         return classes.get(&ObjectKey::new("", name));
     }
     classes

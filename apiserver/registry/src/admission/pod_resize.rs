@@ -2,6 +2,7 @@
 //! in-place resize that the pod's node could never apply.
 
 use kontiki_base::node_features::{INIT_CONTAINER_RESIZE, POD_LEVEL_RESIZE};
+use kontiki_machinery::resource_list;
 use kontiki_tree::Value;
 
 use super::{Config, DefaultPlugin};
@@ -91,7 +92,7 @@ fn required_features(spec: &Value, old: &Value) -> impl Iterator<Item = &'static
 fn exceeded_resources(pod: &Value, node: &Value) -> Vec<String> {
     let spec = FieldValue::from_field(pod, "spec");
     let mut requests = resources::effective_pod_resources(&spec, "requests");
-    resources::add_resource_list(
+    resource_list::add(
         &mut requests,
         &resources::parse_resource_list(&spec.get("overhead")),
     );

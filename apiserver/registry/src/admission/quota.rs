@@ -1,18 +1,24 @@
-//! The `ResourceQuota` admission plugin: computes the quota usage of an object, and checks it
-//! against the hard limits. The API server writes the new usage in the same transaction as the
-//! object, so concurrent writes cannot exceed a quota together.
+//! The `ResourceQuota` admission plugin: checks the quota usage of an object against the hard
+//! limits. The API server writes the new usage in the same transaction as the object, so
+//! concurrent writes cannot exceed a quota together.
 //!
 //! Admission uses only a quota's status. The quota controller copies `hard` from the spec and
 //! recalculates `used`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kontiki_base::env::WallMs;
+use kontiki_machinery::quota::{
+    self, DEVICE_CLASS_SUFFIX, DeviceRequest, IMPLICIT_RESOURCE_PREFIX, STORAGE_CLASS_ANNOTATION,
+    STORAGE_CLASS_INFIX, ScopeRequirement, Scopes,
+};
 use kontiki_tree::{Value, json};
 
-use crate::json::{ensure_map, is_semantically_empty, list_at, map_at, str_at};
+use crate::json::{ensure_map, is_semantically_empty, list_at, str_at};
 use crate::quantity::Quantity;
 use crate::resource_type::ResourceType;
 use crate::strategy::pod::qos_class;
+use crate::time;
 use crate::validation::field_value::FieldValue;
 use crate::validation::pod::resources::{self, HUGE_PAGES_PREFIX, ResourceList};
 
@@ -32,16 +38,8 @@ pub enum QuotaError {
     },
 }
 
-/// Separates the StorageClass name from the limited resource in a quota resource name.
-const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
-/// Follows the DeviceClass name in the quota resource name for its devices.
-const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
-/// Precedes the DeviceClass name in the extended resource that every class provides.
-const IMPLICIT_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 /// Marks the ResourceClaim that the scheduler generates for a pod's extended resources.
 const EXTENDED_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
-/// A request for all devices is charged as the maximum that one ResourceClaim can be allocated.
-const MAX_DEVICES_PER_CLAIM: i64 = 32;
 /// If a quota limits one of these resources, every container must specify it.
 const REQUIRED_CONTAINER_RESOURCES: [&str; 6] = [
     "cpu",
@@ -50,16 +48,6 @@ const REQUIRED_CONTAINER_RESOURCES: [&str; 6] = [
     "memory",
     "requests.cpu",
     "requests.memory",
-];
-/// Resources whose object count quotas also limit by the bare plural name, which predates the
-/// `count/` syntax.
-const LEGACY_COUNT_RESOURCES: [&str; 6] = [
-    "configmaps",
-    "persistentvolumeclaims",
-    "replicationcontrollers",
-    "resourcequotas",
-    "secrets",
-    "services",
 ];
 
 /// Returns whether usage is tracked for a resource name in a quota's `hard`. Every `count/` name is
@@ -102,14 +90,10 @@ pub struct ClaimContext {
 
 /// Returns the names of the DeviceClasses that a ResourceClaim requests.
 pub fn device_classes(claim: &Value) -> Vec<String> {
-    devices_by_class(claim).map(|(class, _)| class).collect()
-}
-
-fn devices_by_class(claim: &Value) -> impl Iterator<Item = (String, Quantity)> {
-    let mut used = ResourceList::new();
-    add_device_usage(claim, &mut used);
-    used.into_iter()
-        .map(|(name, count)| (name.trim_end_matches(DEVICE_CLASS_SUFFIX).to_owned(), count))
+    let used = device_usage(claim);
+    quota::device_classes(&used)
+        .map(|(class, _)| class.to_owned())
+        .collect()
 }
 
 /// Returns the name and the UID of the pod for whose extended resources a ResourceClaim says that
@@ -126,28 +110,22 @@ pub fn extended_claim_owner(claim: &Value) -> Option<(&str, &str)> {
 /// Returns a ResourceClaim's usage under the extended resource names of its DeviceClasses, less
 /// what its owner has been charged.
 pub fn extended_resource_usage(claim: &Value, context: &ClaimContext) -> ResourceList {
-    let mut used = ResourceList::new();
-    for (name, count) in devices_by_class(claim) {
+    let explicit_name = |name: &str| {
         let mut classes = context.classes.iter();
-        let explicit = classes
-            .find(|class| class["metadata"]["name"] == name.as_str())
-            .and_then(|class| class["spec"]["extendedResourceName"].as_str());
-        let implicit = format!("{IMPLICIT_RESOURCE_PREFIX}{name}");
-        let of_class = explicit.into_iter().chain([implicit.as_str()]);
-        let of_class = of_class.map(|resource| (format!("requests.{resource}"), count.clone()));
-        resources::add_resource_list(&mut used, &of_class.collect());
-    }
-    let mut charged = ResourceList::new();
-    if let Some(pod) = &context.owner {
-        add_pod_usage(pod, &mut charged);
-    }
-    used.retain(|name, count| {
-        if let Some(charged) = charged.get(name) {
-            *count = count.sub(charged);
-        }
-        count.nanos() > 0
-    });
-    used
+        let class = classes.find(|class| class["metadata"]["name"] == name)?;
+        class["spec"]["extendedResourceName"].as_str()
+    };
+    let charged = context.owner.as_ref().map(pod_usage).unwrap_or_default();
+    quota::of_devices_as_extended_resources(&device_usage(claim), explicit_name, &charged)
+}
+
+/// Returns whether a pod has been terminating for so long that only `count/pods` counts it.
+pub fn is_deletion_overdue(pod: &Value, now: WallMs) -> bool {
+    let deletion = time::parse(str_at(pod, &["metadata", "deletionTimestamp"]));
+    let grace = pod["metadata"]["deletionGracePeriodSeconds"].as_i64();
+    deletion.zip(grace).is_some_and(|(deletion, grace)| {
+        quota::remaining_charge_time(deletion.saturating_mul(1_000), grace, now.0).is_zero()
+    })
 }
 
 /// Returns whether quotas apply to objects of a resource type. Events are exempt, because they are
@@ -173,9 +151,9 @@ pub fn handles_update(resource_type: &ResourceType, subresource: Option<&str>) -
 #[derive(Debug)]
 pub struct Charge<'a> {
     object: &'a Value,
-    is_pod: bool,
-    is_pvc: bool,
-    old: Option<&'a Value>,
+    scopes: Scopes<'a>,
+    /// `None` for a create.
+    old_scopes: Option<Scopes<'a>>,
     /// The object's total usage. A quota is charged this when the object enters its scope.
     usage: ResourceList,
     /// The change in usage from the old object; may be negative.
@@ -199,16 +177,25 @@ impl<'a> Charge<'a> {
             delta.insert(name, amount_now.sub(&before));
         }
         delta.retain(|_, amount| !amount.is_zero());
-        let is_core_kind =
-            |kind: &str| resource_type.group.is_empty() && resource_type.kind == kind;
         Self {
             object: new,
-            is_pod: is_core_kind("Pod"),
-            is_pvc: is_core_kind("PersistentVolumeClaim"),
-            old,
+            scopes: scopes(resource_type, new),
+            old_scopes: old.map(|old| scopes(resource_type, old)),
             usage: total,
             delta,
         }
+    }
+
+    /// Drops what a pod is no longer charged if [its deletion is overdue](is_deletion_overdue).
+    pub fn exempt_overdue_pod(&mut self, now: WallMs) {
+        if self.is_pod() && is_deletion_overdue(self.object, now) {
+            self.usage.retain(|name, _| name == "count/pods");
+            self.delta.retain(|name, _| name == "count/pods");
+        }
+    }
+
+    fn is_pod(&self) -> bool {
+        matches!(self.scopes, Scopes::Pod { .. })
     }
 
     /// Adds what a new ResourceClaim is charged under extended resource names.
@@ -221,23 +208,23 @@ impl<'a> Charge<'a> {
     /// Returns whether the write is an update that no quota can be charged for, regardless of its
     /// scopes.
     pub fn is_free(&self) -> bool {
-        let same_scopes = |old: &Value| {
-            is_terminating(old) == is_terminating(self.object)
-                && attributes_classes(old) == attributes_classes(self.object)
-        };
-        self.delta.is_empty() && self.old.is_some_and(same_scopes)
+        self.delta.is_empty() && self.old_scopes.as_ref() == Some(&self.scopes)
     }
 
     /// Returns the amounts that the write adds to a quota. If the object leaves the quota's scope,
     /// the controller subtracts its usage.
     fn amounts_for(&self, quota: &Value) -> Option<&ResourceList> {
-        let was_in_scope = self.old.is_some_and(|old| self.is_in_scope(old, quota));
+        let requirements = scope_requirements(quota);
+        let was_in_scope = self
+            .old_scopes
+            .as_ref()
+            .is_some_and(|old| old.matches(&requirements));
         let amounts = if was_in_scope {
             &self.delta
         } else {
             &self.usage
         };
-        (self.is_in_scope(self.object, quota) && !amounts.is_empty()).then_some(amounts)
+        (self.scopes.matches(&requirements) && !amounts.is_empty()).then_some(amounts)
     }
 
     /// Returns whether the write is charged for a resource whose limit in the quota's status does
@@ -254,46 +241,6 @@ impl<'a> Charge<'a> {
                 .keys()
                 .any(|name| limit("spec", name) != limit("status", name))
         })
-    }
-
-    fn is_in_scope(&self, object: &Value, quota: &Value) -> bool {
-        const NONE: &[Value] = &[];
-        let scopes = list_at(quota, &["spec", "scopes"])
-            .iter()
-            .filter_map(Value::as_str)
-            .map(|scope| (scope, "Exists", NONE));
-        let expressions = list_at(quota, &["spec", "scopeSelector", "matchExpressions"]).iter();
-        let expressions = expressions.map(|expression| {
-            (
-                str_at(expression, &["scopeName"]),
-                str_at(expression, &["operator"]),
-                list_at(expression, &["values"]),
-            )
-        });
-        scopes
-            .chain(expressions)
-            .all(|(scope, operator, values)| self.matches_scope(object, scope, operator, values))
-    }
-
-    fn matches_scope(&self, object: &Value, scope: &str, operator: &str, values: &[Value]) -> bool {
-        let spec = &object["spec"];
-        if self.is_pvc && scope == "VolumeAttributesClass" {
-            return matches_class_selector(&attributes_classes(object), operator, values);
-        }
-        self.is_pod
-            && match scope {
-                "Terminating" => is_terminating(object),
-                "NotTerminating" => !is_terminating(object),
-                "BestEffort" => qos_class(object) == "BestEffort",
-                "NotBestEffort" => qos_class(object) != "BestEffort",
-                "CrossNamespacePodAffinity" => uses_cross_namespace_affinity(spec),
-                "PriorityClass" => matches_class_selector(
-                    &[str_at(spec, &["priorityClassName"])],
-                    operator,
-                    values,
-                ),
-                _ => false,
-            }
     }
 
     /// Adds the charge to the quota's `status.used`. Returns whether the quota must be written
@@ -381,7 +328,7 @@ impl<'a> Charge<'a> {
         let has_pod_level_resources = ["requests", "limits"]
             .iter()
             .any(|list| !is_semantically_empty(spec.get("resources").get(list).value));
-        if !self.is_pod || has_pod_level_resources {
+        if !self.is_pod() || has_pod_level_resources {
             return None;
         }
         let is_limited = |name: &str| quota["status"]["hard"].get(name).is_some();
@@ -414,39 +361,51 @@ impl<'a> Charge<'a> {
     }
 }
 
-fn is_terminating(pod: &Value) -> bool {
-    pod["spec"]["activeDeadlineSeconds"].is_i64()
-}
-
-/// Returns the VolumeAttributesClasses that a PVC refers to: the desired one, the current one, and
-/// the target of a modification in progress.
-fn attributes_classes(pvc: &Value) -> [&str; 3] {
-    [
-        str_at(pvc, &["spec", "volumeAttributesClassName"]),
-        str_at(pvc, &["status", "currentVolumeAttributesClassName"]),
-        str_at(
-            pvc,
-            &[
-                "status",
-                "modifyVolumeStatus",
-                "targetVolumeAttributesClassName",
-            ],
-        ),
-    ]
-}
-
-/// Returns whether a scope selector requirement matches the class names. Empty names are ignored.
-fn matches_class_selector(names: &[&str], operator: &str, values: &[Value]) -> bool {
-    let has_class = names.iter().any(|name| !name.is_empty());
-    let mut listed = names
+fn scope_requirements(quota: &Value) -> Vec<ScopeRequirement<'_>> {
+    let plain = list_at(quota, &["spec", "scopes"])
         .iter()
-        .filter(|name| !name.is_empty())
-        .map(|name| values.iter().any(|value| value == name));
-    match operator {
-        "Exists" => has_class,
-        "DoesNotExist" => !has_class,
-        "In" => listed.any(|listed| listed),
-        _ => !has_class || listed.any(|listed| !listed),
+        .filter_map(Value::as_str);
+    let selected = list_at(quota, &["spec", "scopeSelector", "matchExpressions"]).iter();
+    let selected = selected.map(|expression| ScopeRequirement {
+        scope: str_at(expression, &["scopeName"]),
+        operator: str_at(expression, &["operator"]),
+        values: list_at(expression, &["values"])
+            .iter()
+            .filter_map(Value::as_str)
+            .collect(),
+    });
+    plain
+        .map(ScopeRequirement::exists)
+        .chain(selected)
+        .collect()
+}
+
+fn scopes<'a>(resource_type: &ResourceType, object: &'a Value) -> Scopes<'a> {
+    let spec = &object["spec"];
+    let status = &object["status"];
+    match (resource_type.group.as_str(), resource_type.kind.as_str()) {
+        ("", "Pod") => {
+            let qos_class = status["qosClass"]
+                .as_str()
+                .unwrap_or_else(|| qos_class(object));
+            Scopes::Pod {
+                has_active_deadline: spec["activeDeadlineSeconds"].is_i64(),
+                is_best_effort: qos_class == "BestEffort",
+                has_cross_namespace_affinity: uses_cross_namespace_affinity(spec),
+                priority_class: str_at(spec, &["priorityClassName"]),
+            }
+        }
+        ("", "PersistentVolumeClaim") => Scopes::Pvc {
+            attributes_classes: vec![
+                str_at(spec, &["volumeAttributesClassName"]),
+                str_at(status, &["currentVolumeAttributesClassName"]),
+                str_at(
+                    status,
+                    &["modifyVolumeStatus", "targetVolumeAttributesClassName"],
+                ),
+            ],
+        },
+        _ => Scopes::None,
     }
 }
 
@@ -470,141 +429,63 @@ fn uses_cross_namespace_affinity(spec: &Value) -> bool {
 
 /// Returns an object's usage, keyed by quota resource name.
 pub fn usage(resource_type: &ResourceType, object: &Value) -> ResourceList {
-    let one = || Quantity::from_value(1);
-    let mut used =
-        ResourceList::from([(format!("count/{}", resource_type.group_resource()), one())]);
-    if resource_type.group == "resource.k8s.io" && resource_type.kind == "ResourceClaim" {
-        add_device_usage(object, &mut used);
-    }
-    if !resource_type.group.is_empty() {
-        return used;
-    }
-    if LEGACY_COUNT_RESOURCES.contains(&resource_type.plural.as_str()) {
-        used.insert(resource_type.plural.clone(), one());
-    }
-    match resource_type.kind.as_str() {
-        "Pod" => add_pod_usage(object, &mut used),
-        "Service" => add_service_usage(object, &mut used),
-        "PersistentVolumeClaim" => add_pvc_usage(object, &mut used),
-        _ => {}
-    }
+    let mut used = quota::of_objects(&resource_type.group, &resource_type.plural, 1);
+    used.extend(
+        match (resource_type.group.as_str(), resource_type.kind.as_str()) {
+            ("", "Pod") => pod_usage(object),
+            ("", "Service") => service_usage(object),
+            ("", "PersistentVolumeClaim") => pvc_usage(object),
+            ("resource.k8s.io", "ResourceClaim") => device_usage(object),
+            _ => ResourceList::new(),
+        },
+    );
     used
 }
 
-/// Adds a pod's usage. A pod in a terminal phase counts only toward `count/pods`.
-fn add_pod_usage(pod: &Value, used: &mut ResourceList) {
+fn pod_usage(pod: &Value) -> ResourceList {
     if matches!(str_at(pod, &["status", "phase"]), "Succeeded" | "Failed") {
-        return;
+        return ResourceList::new();
     }
-    used.insert("pods".into(), Quantity::from_value(1));
     let spec = FieldValue::from_field(pod, "spec");
-    let overhead = resources::parse_resource_list(&spec.get("overhead"));
-    let mut requests = resources::effective_pod_resources(&spec, "requests");
-    let mut limits = resources::effective_pod_resources(&spec, "limits");
-    resources::add_resource_list(&mut requests, &overhead);
-    // Overhead is added only to resources that have a limit.
-    let overhead: ResourceList = overhead
-        .into_iter()
-        .filter(|(name, _)| limits.contains_key(name))
-        .collect();
-    resources::add_resource_list(&mut limits, &overhead);
-    for (name, amount) in requests {
-        let is_standard = ["cpu", "memory", "ephemeral-storage"].contains(&name.as_str())
-            || name.starts_with(HUGE_PAGES_PREFIX);
-        if is_standard || is_extended_resource(&name) {
-            used.insert(format!("requests.{name}"), amount.clone());
-        }
-        if is_standard {
-            used.insert(name, amount);
-        }
-    }
-    let limits = limits
-        .into_iter()
-        .filter(|(name, _)| ["cpu", "memory", "ephemeral-storage"].contains(&name.as_str()));
-    used.extend(limits.map(|(name, amount)| (format!("limits.{name}"), amount)));
+    quota::of_pod(
+        resources::effective_pod_resources(&spec, "requests"),
+        resources::effective_pod_resources(&spec, "limits"),
+        &resources::parse_resource_list(&spec.get("overhead")),
+    )
 }
 
-/// Adds a ResourceClaim's usage. A request with alternatives is charged, for each DeviceClass, the
-/// maximum over its alternatives.
-fn add_device_usage(claim: &Value, used: &mut ResourceList) {
-    for request in list_at(claim, &["spec", "devices", "requests"]) {
-        let mut max_by_class = ResourceList::new();
-        for alternative in list_at(request, &["firstAvailable"])
-            .iter()
+fn device_usage(claim: &Value) -> ResourceList {
+    let requests = list_at(claim, &["spec", "devices", "requests"]).iter();
+    quota::of_devices(requests.map(|request| {
+        let alternatives = list_at(request, &["firstAvailable"]).iter();
+        alternatives
             .chain(request.get("exactly"))
-        {
-            let wants_all = alternative["allocationMode"] == "All";
-            let count = Quantity::from_value(if wants_all {
-                MAX_DEVICES_PER_CLAIM
-            } else {
-                alternative["count"].as_i64().unwrap_or(1)
-            });
-            let name = format!(
-                "{}{DEVICE_CLASS_SUFFIX}",
-                str_at(alternative, &["deviceClassName"])
-            );
-            if max_by_class
-                .get(&name)
-                .is_none_or(|current| *current < count)
-            {
-                max_by_class.insert(name, count);
-            }
-        }
-        resources::add_resource_list(used, &max_by_class);
-    }
+            .map(|it| DeviceRequest {
+                class: str_at(it, &["deviceClassName"]),
+                allocation_mode: it["allocationMode"].as_str(),
+                count: it["count"].as_i64(),
+            })
+    }))
 }
 
-fn add_service_usage(service: &Value, used: &mut ResourceList) {
+fn service_usage(service: &Value) -> ResourceList {
     let spec = &service["spec"];
-    let ports = list_at(spec, &["ports"]);
-    let is_load_balancer = spec["type"] == "LoadBalancer";
-    let node_ports = match str_at(spec, &["type"]) {
-        "NodePort" => ports.len(),
-        "LoadBalancer" if spec["allocateLoadBalancerNodePorts"] != false => ports.len(),
-        "LoadBalancer" => ports
-            .iter()
-            .filter(|port| port["nodePort"].as_i64().is_some_and(|n| n != 0))
-            .count(),
-        _ => 0,
-    };
-    used.insert(
-        "services.loadbalancers".into(),
-        Quantity::from_value(is_load_balancer.into()),
-    );
-    used.insert(
-        "services.nodeports".into(),
-        Quantity::from_value(i64::try_from(node_ports).unwrap_or(i64::MAX)),
-    );
+    let ports = list_at(spec, &["ports"]).iter();
+    quota::of_service(
+        str_at(spec, &["type"]),
+        spec["allocateLoadBalancerNodePorts"].as_bool(),
+        ports.map(|port| port["nodePort"].as_i64().unwrap_or(0)),
+    )
 }
 
-fn add_pvc_usage(pvc: &Value, used: &mut ResourceList) {
-    let annotated_class = map_at(pvc, &["metadata", "annotations"])
-        .and_then(|a| a.get("volume.beta.kubernetes.io/storage-class")?.as_str());
-    let class = annotated_class.unwrap_or_else(|| str_at(pvc, &["spec", "storageClassName"]));
-    let requested = FieldValue::from_field(pvc, "spec")
-        .get("resources")
-        .get("requests")
-        .get("storage")
-        .quantity();
-    // During an expansion, the larger of the requested and the allocated size counts.
-    let allocated = FieldValue::from_field(pvc, "status")
-        .get("allocatedResources")
-        .get("storage")
-        .quantity();
-    let storage = requested.max(allocated);
-    if !class.is_empty() {
-        used.insert(
-            format!("{class}{STORAGE_CLASS_INFIX}persistentvolumeclaims"),
-            Quantity::from_value(1),
-        );
-        used.extend(storage.clone().map(|amount| {
-            (
-                format!("{class}{STORAGE_CLASS_INFIX}requests.storage"),
-                amount,
-            )
-        }));
-    }
-    used.extend(storage.map(|amount| ("requests.storage".to_owned(), amount)));
+fn pvc_usage(pvc: &Value) -> ResourceList {
+    let annotated_class = pvc["metadata"]["annotations"][STORAGE_CLASS_ANNOTATION].as_str();
+    let storage = |list: &Value| Quantity::parse(list["storage"].as_str()?).ok();
+    quota::of_pvc(
+        annotated_class.unwrap_or_else(|| str_at(pvc, &["spec", "storageClassName"])),
+        storage(&pvc["spec"]["resources"]["requests"]),
+        storage(&pvc["status"]["allocatedResources"]),
+    )
 }
 
 #[cfg(test)]

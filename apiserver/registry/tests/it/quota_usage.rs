@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_base::env::WallMs;
 use kontiki_control::controllers::policy::usage;
-use kontiki_control::scheduler::resources::Resources;
 use kontiki_control::store::Store;
+use kontiki_machinery::resource_list::ResourceList;
 use kontiki_registry::admission::quota::{self, Charge, ClaimContext};
 use kontiki_registry::quantity::Quantity;
 use kontiki_registry::resource_table::Registry;
@@ -19,25 +20,11 @@ fn to_typed<T: DeserializeOwned>(object: &Value) -> T {
     kontiki_tree::from_value(object.clone()).unwrap()
 }
 
-fn admission_usage(plural: &str, object: &Value) -> BTreeMap<String, Quantity> {
-    let resource_type = Registry::builtin().resource("", "v1", plural).unwrap();
-    quota::usage(&resource_type, object)
-        .into_iter()
-        .filter(|(_, amount)| !amount.is_zero())
-        .collect()
-}
-
-fn controller_usage(used: &Resources) -> BTreeMap<String, Quantity> {
-    let to_quantity = |(name, amount): (&str, i64)| {
-        (
-            name.to_owned(),
-            Quantity::parse(&usage::format_amount(name, amount).0).unwrap(),
-        )
-    };
-    used.iter()
-        .map(to_quantity)
-        .filter(|(_, amount)| !amount.is_zero())
-        .collect()
+fn admission_usage(plural: &str, object: &Value) -> ResourceList {
+    quota::usage(
+        &Registry::builtin().resource("", "v1", plural).unwrap(),
+        object,
+    )
 }
 
 fn sample_pods() -> Vec<Value> {
@@ -106,7 +93,7 @@ fn admission_charges_what_the_controller_counts() {
     for pod in sample_pods() {
         assert_eq!(
             admission_usage("pods", &pod),
-            controller_usage(&usage::of_pod(&to_typed(&pod), true)),
+            usage::of_pod(&to_typed(&pod), true),
             "{pod}"
         );
     }
@@ -119,7 +106,7 @@ fn admission_charges_what_the_controller_counts() {
             });
             assert_eq!(
                 admission_usage("services", &service),
-                controller_usage(&usage::of_service(&to_typed(&service))),
+                usage::of_service(&to_typed(&service)),
                 "{service}"
             );
         }
@@ -131,10 +118,62 @@ fn admission_charges_what_the_controller_counts() {
             let claim = json!({"metadata": {}, "spec": spec, "status": status});
             assert_eq!(
                 admission_usage("persistentvolumeclaims", &claim),
-                controller_usage(&usage::of_pvc(&to_typed(&claim))),
+                usage::of_pvc(&to_typed(&claim)),
                 "{claim}"
             );
         }
+    }
+}
+
+/// Returns the amount of a resource that admission and the controller both find for a pod.
+fn pod_amount(spec: &Value, name: &str) -> String {
+    let pod = json!({"metadata": {}, "spec": spec});
+    let charged = admission_usage("pods", &pod);
+    assert_eq!(charged, usage::of_pod(&to_typed(&pod), true));
+    charged[name].to_string()
+}
+
+#[test]
+fn fractions_of_a_byte_of_memory_are_not_rounded() {
+    let container = json!({"name": "c", "resources": {"requests": {"memory": "1.1Gi"}}});
+    let spec = json!({"containers": [container, container]});
+    assert_eq!(pod_amount(&spec, "memory"), "2362232012800m");
+}
+
+#[test]
+fn overhead_is_not_added_to_a_limit_of_zero() {
+    let container = json!({"name": "c", "resources": {"limits": {"cpu": "0"}}});
+    let spec = json!({"containers": [container], "overhead": {"cpu": "250m"}});
+    assert_eq!(pod_amount(&spec, "limits.cpu"), "0");
+}
+
+#[test]
+fn storage_is_rounded_up_to_whole_bytes() {
+    let pvc = json!({"metadata": {}, "spec": {"resources": {"requests": {"storage": "1.1Gi"}}}});
+    let charged = admission_usage("persistentvolumeclaims", &pvc);
+    assert_eq!(charged["requests.storage"].to_string(), "1181116007");
+    assert_eq!(charged, usage::of_pvc(&to_typed(&pvc)));
+}
+
+#[test]
+fn pod_whose_deletion_is_overdue_is_not_charged() {
+    let pods = Registry::builtin().resource("", "v1", "pods").unwrap();
+    let old = json!({
+        "metadata": { "deletionTimestamp": "1970-01-01T00:01:00Z", "deletionGracePeriodSeconds": 30 },
+        "spec": { "containers": [{ "name": "c" }] },
+    });
+    let mut new = old.clone();
+    new["spec"]["activeDeadlineSeconds"] = json!(5);
+    let mut full_quota = json!({
+        "spec": { "scopes": ["Terminating"], "hard": { "pods": "1" } },
+        "status": { "hard": { "pods": "1" }, "used": { "pods": "1" } },
+    });
+    for (now, is_charged) in [(WallMs(89_999), true), (WallMs(90_000), false)] {
+        let mut charge = Charge::new(&pods, &new, Some(&old));
+        charge.exempt_overdue_pod(now);
+        assert_eq!(charge.apply_to(&mut full_quota).is_err(), is_charged);
+        let remaining = usage::remaining_charge_time(&to_typed(&new), now).unwrap();
+        assert_eq!(!remaining.is_zero(), is_charged);
     }
 }
 
@@ -184,7 +223,8 @@ fn admission_and_controller_agree_on_quota_scopes() {
                 .unwrap();
             assert_eq!(
                 is_charged,
-                usage::matches_pod(&to_typed(&quota), &to_typed(&pod)),
+                usage::scopes_of_pod(&to_typed(&pod))
+                    .matches(&usage::scope_requirements(&to_typed(&quota))),
                 "{spec} {pod}",
                 spec = quota["spec"]
             );
@@ -217,10 +257,10 @@ fn admission_and_controller_count_the_same_devices() {
         )
     };
     let expected = BTreeMap::from([devices("gold", 5), devices("silver", 32)]);
-    assert_eq!(
-        controller_usage(&usage::of_resource_claim(&to_typed(&claim))),
-        expected
-    );
+    let mut counted =
+        usage::of_resource_claim(&to_typed(&claim), &Store::default(), &ResourceList::new());
+    counted.retain(|name, _| !name.starts_with("requests."));
+    assert_eq!(counted, expected);
     let mut charged = quota::usage(&resource_type, &claim);
     assert!(
         charged
@@ -255,12 +295,13 @@ fn admission_and_controller_count_the_same_extended_resources() {
         let owner_usage = owner
             .as_ref()
             .map(|pod| usage::of_pod(&to_typed(pod), true));
-        let counted = usage::of_claim_as_extended_resources(
+        let mut counted = usage::of_resource_claim(
             &to_typed(&claim),
             &classes,
             &owner_usage.unwrap_or_default(),
         );
-        assert_eq!(controller_usage(&counted), expected);
+        counted.retain(|name, _| name.starts_with("requests."));
+        assert_eq!(counted, expected);
         let classes = vec![class.clone()];
         let charged = quota::extended_resource_usage(&claim, &ClaimContext { classes, owner });
         assert_eq!(charged, expected);

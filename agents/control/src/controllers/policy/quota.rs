@@ -15,10 +15,11 @@ use std::time::Duration;
 use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
+use kontiki_machinery::resource_list::{self, ResourceList};
 
 use super::usage;
 use crate::cluster_state::{ClusterState, Delta, OldNew};
@@ -28,7 +29,7 @@ use crate::dra::extended_resources;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, Plan};
-use crate::resources::Resources;
+use crate::quantity::Quantity;
 use crate::store::Store;
 
 /// Requeue delay while the caches have not caught up with the quota's revision.
@@ -164,18 +165,18 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let old = quota.status.clone().unwrap_or_default();
     let old_hard = old.hard.unwrap_or_default();
     let old_used = old.used.unwrap_or_default();
-    let is_up_to_date = |name: &String| {
-        old_used
-            .get(name)
-            .and_then(|old| usage::parse_amount(name, old))
-            == Some(used.get(name))
+    // The API server rounds what is written, and the result must not look outdated.
+    let used = |name: &str| {
+        used.get(name)
+            .map_or(Quantity::from_value(0), Quantity::rounded_to_milli)
     };
+    let is_up_to_date = |name: &String| usage::amount(Some(&old_used), name) == Some(used(name));
     if old_hard == hard && old_used.len() == hard.len() && hard.keys().all(is_up_to_date) {
         return plan;
     }
-    let used: BTreeMap<String, Quantity> = hard
+    let used: BTreeMap<String, QuantityText> = hard
         .keys()
-        .map(|name| (name.clone(), usage::format_amount(name, used.get(name))))
+        .map(|name| (name.clone(), QuantityText(used(name).to_string())))
         .collect();
     let mut object = meta::to_json(quota.as_ref());
     object["status"] = meta::to_json(&ResourceQuotaStatus {
@@ -235,21 +236,23 @@ fn calculate_usage(
     state: &ClusterState,
     now: WallMs,
     plan: &mut Plan,
-) -> Resources {
+) -> ResourceList {
     let namespace = meta::namespace(&quota.metadata);
-    let mut used = Resources::default();
+    let requirements = usage::scope_requirements(quota);
+    let mut used = ResourceList::new();
+    let mut add = |amounts: ResourceList| resource_list::add(&mut used, &amounts);
     let pods = state
         .pods
         .matching_in(namespace, |_| true)
         .into_iter()
-        .filter(|pod| usage::matches_pod(quota, pod));
+        .filter(|pod| usage::scopes_of_pod(pod).matches(&requirements));
     pods.for_each(|pod: &Arc<Pod>| {
         let remaining = usage::remaining_charge_time(pod, now);
         if let Some(remaining) = remaining.filter(|remaining| !remaining.is_zero()) {
             plan.requeue_after(remaining);
         }
         // Mutant M78: unscheduled pods use no quota.
-        used.add(&usage::of_pod(
+        add(usage::of_pod(
             pod,
             kontiki_base::mutant!(
                 "M78",
@@ -261,16 +264,15 @@ fn calculate_usage(
     let pvcs = state
         .pvcs
         .in_namespace(namespace)
-        .filter(|claim| usage::matches_pvc(quota, claim));
-    pvcs.for_each(|claim| used.add(&usage::of_pvc(claim)));
-    if !usage::has_scopes(quota) {
+        .filter(|claim| usage::scopes_of_pvc(claim).matches(&requirements));
+    pvcs.for_each(|claim| add(usage::of_pvc(claim)));
+    if requirements.is_empty() {
         state
             .services
             .in_namespace(namespace)
-            .for_each(|service| used.add(&usage::of_service(service)));
+            .for_each(|service| add(usage::of_service(service)));
         for claim in state.resource_claims.in_namespace(namespace) {
-            used.add(&usage::of_resource_claim(claim));
-            used.add(&usage::of_claim_as_extended_resources(
+            add(usage::of_resource_claim(
                 claim,
                 &state.device_classes,
                 &owner_usage(claim, state, now),
@@ -280,15 +282,14 @@ fn calculate_usage(
         let other_kinds = other_kinds.filter(|(kind, _)| {
             ![Kind::Pod, Kind::PersistentVolumeClaim, Kind::Service].contains(kind)
         });
-        other_kinds
-            .for_each(|(kind, object_count)| used.add(&usage::of_objects(kind, object_count)));
+        other_kinds.for_each(|(kind, object_count)| add(usage::of_objects(kind, object_count)));
     }
     used
 }
 
 /// Returns the usage of the pod for whose extended resources the claim was generated. It is empty
 /// for any other claim, and for a second claim of one pod.
-fn owner_usage(claim: &ResourceClaim, state: &ClusterState, now: WallMs) -> Resources {
+fn owner_usage(claim: &ResourceClaim, state: &ClusterState, now: WallMs) -> ResourceList {
     let owner = meta::controller_of(&claim.metadata)
         .filter(|_| extended_resources::is_generated(claim))
         .map(|owner| ObjectKey::new(meta::namespace(&claim.metadata), &owner.name))
@@ -302,7 +303,7 @@ fn owner_usage(claim: &ResourceClaim, state: &ClusterState, now: WallMs) -> Reso
     };
     owner
         .filter(is_its_claim)
-        .map_or_else(Resources::default, |pod| {
+        .map_or_else(ResourceList::new, |pod| {
             let is_charged = usage::remaining_charge_time(pod, now) != Some(Duration::ZERO);
             usage::of_pod(pod, is_charged)
         })

@@ -1,249 +1,160 @@
-//! Quota evaluators: the usage of each object, keyed by ResourceQuota resource name.
-//!
-//! CPU is in milli-units and everything else in whole units. The API server charges the same
-//! amounts when an object is created.
+//! The quota usage and scopes of typed objects. The rules are in [`kontiki_machinery::quota`], which
+//! admission uses too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{
-    Affinity, PersistentVolumeClaim, Pod, PodAffinityTerm, ResourceQuota, Service,
+    Affinity, Container, PersistentVolumeClaim, Pod, PodAffinityTerm, PodSpec, ResourceQuota,
+    ResourceRequirements, Service,
 };
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
+use kontiki_machinery::quota::{
+    self, DeviceRequest, STORAGE_CLASS_ANNOTATION, ScopeRequirement, Scopes,
+};
+use kontiki_machinery::resource_list::{self, ResourceList};
 
 use crate::cluster_state::OldNew;
 pub use crate::cluster_state::attributes_classes;
-use crate::dra::extended_resources::{IMPLICIT_PREFIX, explicit_name};
+use crate::dra::extended_resources::explicit_name;
 use crate::kind::Kind;
-use crate::resources::{self, Resources};
+use crate::meta;
+use crate::quantity::Quantity;
 use crate::store::Store;
-use crate::{meta, quantity};
 
-/// The standard compute resources of a pod.
-const COMPUTE_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
-/// Resources that quotas also count under their plain name, without the `count/` prefix.
-const LEGACY_COUNT_RESOURCES: [&str; 6] = [
-    "configmaps",
-    "persistentvolumeclaims",
-    "replicationcontrollers",
-    "resourcequotas",
-    "secrets",
-    "services",
-];
+type Amounts = BTreeMap<String, QuantityText>;
 
-/// Follows the DeviceClass name in the quota resource name for its devices.
-const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
-/// A request for all devices counts as the most that one ResourceClaim can be allocated.
-const MAX_DEVICES_PER_CLAIM: i64 = 32;
-
-/// Parses a quantity in the unit of the resource `name`. Returns `None` if it is invalid.
-pub fn parse_amount(name: &str, amount: &Quantity) -> Option<i64> {
-    if is_cpu(name) {
-        quantity::parse_milli(&amount.0)
-    } else {
-        quantity::parse_units(&amount.0)
-    }
+/// Returns an amount, unless it is missing or invalid.
+pub(super) fn amount(list: Option<&Amounts>, name: &str) -> Option<Quantity> {
+    Quantity::parse(&list?.get(name)?.0).ok()
 }
 
-/// Formats an amount as Kubernetes does, with the largest suffix that divides it evenly.
-pub fn format_amount(name: &str, amount: i64) -> Quantity {
-    let is_bytes = ["memory", "storage", "hugepages-"]
-        .iter()
-        .any(|part| name.contains(part));
-    let amount = if is_cpu(name) {
-        quantity::Quantity::from_milli(amount)
-    } else if is_bytes && amount % 1_024 == 0 {
-        quantity::Quantity::from_value(amount).with_format(quantity::Format::BinarySi)
-    } else {
-        quantity::Quantity::from_value(amount)
-    };
-    Quantity(amount.to_string())
-}
-
-fn is_cpu(name: &str) -> bool {
-    ["cpu", "requests.cpu", "limits.cpu"].contains(&name)
+/// Skips invalid quantities, because the API server rejects them.
+fn parse_amounts(list: Option<&Amounts>) -> ResourceList {
+    let amounts = list.into_iter().flatten();
+    amounts
+        .filter_map(|(name, text)| Some((name.clone(), Quantity::parse(&text.0).ok()?)))
+        .collect()
 }
 
 /// Returns the usage of `count` objects for object count quotas.
-pub fn of_objects(kind: Kind, count: u64) -> Resources {
-    let count = i64::try_from(count).unwrap_or(i64::MAX);
-    let mut used = Resources::default();
-    used.set(&format!("count/{kind}"), count);
-    if kind.group().is_empty() && LEGACY_COUNT_RESOURCES.contains(&kind.plural()) {
-        used.set(kind.plural(), count);
-    }
+pub fn of_objects(kind: Kind, count: u64) -> ResourceList {
+    quota::of_objects(kind.group(), kind.plural(), count)
+}
+
+/// Adds the count of one object to its usage.
+fn with_count(kind: Kind, mut used: ResourceList) -> ResourceList {
+    used.extend(of_objects(kind, 1));
     used
 }
 
 /// Returns how much longer a terminating pod counts against quota, or `None` if the pod is not
-/// being deleted. The time is limited because the pod may be stuck on a lost node.
+/// being deleted.
 pub fn remaining_charge_time(pod: &Pod, now: WallMs) -> Option<Duration> {
-    let until = meta::millis(pod.metadata.deletion_timestamp.as_ref()?);
-    let grace = pod
-        .metadata
-        .deletion_grace_period_seconds?
-        .saturating_mul(1_000);
-    Some(Duration::from_millis(
-        u64::try_from(until.saturating_add(grace).saturating_sub(now.0)).unwrap_or(0),
+    let deletion_ms = meta::millis(pod.metadata.deletion_timestamp.as_ref()?);
+    let grace_seconds = pod.metadata.deletion_grace_period_seconds?;
+    Some(quota::remaining_charge_time(
+        deletion_ms,
+        grace_seconds,
+        now.0,
     ))
 }
 
 /// Returns a pod's usage. A terminal pod counts only toward `count/pods`, as does one for which
 /// `is_charged` is false because its deletion is overdue.
-pub fn of_pod(pod: &Pod, is_charged: bool) -> Resources {
-    let mut used = of_objects(Kind::Pod, 1);
-    if meta::is_terminal(pod) || !is_charged {
-        return used;
-    }
-    used.set("pods", 1);
-    for (name, amount) in resources::requests(pod).iter() {
-        let is_compute = COMPUTE_RESOURCES.contains(&name) || name.starts_with("hugepages-");
-        let is_extended = name.contains('/') && !name.contains("kubernetes.io/")
-            || name.starts_with(IMPLICIT_PREFIX);
-        if is_compute || is_extended {
-            used.set(&format!("requests.{name}"), amount);
-        }
-        if is_compute {
-            used.set(name, amount);
-        }
-    }
-    for (name, amount) in resources::limits(pod)
-        .iter()
-        .filter(|(name, _)| COMPUTE_RESOURCES.contains(name))
-    {
-        used.set(&format!("limits.{name}"), amount);
-    }
-    used
+pub fn of_pod(pod: &Pod, is_charged: bool) -> ResourceList {
+    let spec = pod
+        .spec
+        .as_ref()
+        .filter(|_| is_charged && !meta::is_terminal(pod));
+    let used = spec.map(|spec| {
+        quota::of_pod(
+            effective(spec, |resources| resources.requests.as_ref()),
+            effective(spec, |resources| resources.limits.as_ref()),
+            &parse_amounts(spec.overhead.as_ref()),
+        )
+    });
+    with_count(Kind::Pod, used.unwrap_or_default())
+}
+
+/// Unlike the scheduler's amounts, these are not rounded, so that they equal what was charged.
+fn effective(spec: &PodSpec, list: fn(&ResourceRequirements) -> Option<&Amounts>) -> ResourceList {
+    let amounts = |c: &Container| parse_amounts(c.resources.as_ref().and_then(list));
+    let init_containers = spec.init_containers.iter().flatten();
+    let aggregate = resource_list::aggregate(
+        spec.containers.iter().map(amounts),
+        init_containers.map(|c| (amounts(c), c.restart_policy.as_deref() == Some("Always"))),
+    );
+    resource_list::effective(
+        aggregate,
+        parse_amounts(spec.resources.as_ref().and_then(list)),
+    )
 }
 
 /// Returns a Service's usage, including node ports and load balancers.
-pub fn of_service(service: &Service) -> Resources {
-    let mut used = of_objects(Kind::Service, 1);
-    let Some(spec) = &service.spec else {
-        return used;
-    };
-    let ports = spec.ports.iter().flatten();
-    let node_ports = match spec.type_.as_deref() {
-        Some("NodePort") => ports.count(),
-        Some("LoadBalancer") if spec.allocate_load_balancer_node_ports != Some(false) => {
-            ports.count()
-        }
-        Some("LoadBalancer") => ports
-            .filter(|port| port.node_port.is_some_and(|n| n != 0))
-            .count(),
-        _ => 0,
-    };
-    used.set(
-        "services.nodeports",
-        i64::try_from(node_ports).unwrap_or(i64::MAX),
-    );
-    used.set(
-        "services.loadbalancers",
-        i64::from(spec.type_.as_deref() == Some("LoadBalancer")),
-    );
-    used
+pub fn of_service(service: &Service) -> ResourceList {
+    let used = service.spec.as_ref().map(|spec| {
+        let ports = spec.ports.iter().flatten();
+        quota::of_service(
+            spec.type_.as_deref().unwrap_or_default(),
+            spec.allocate_load_balancer_node_ports,
+            ports.map(|port| port.node_port.map_or(0, i64::from)),
+        )
+    });
+    with_count(Kind::Service, used.unwrap_or_default())
 }
 
 /// Returns a PVC's usage, in total and for its StorageClass.
-pub fn of_pvc(pvc: &PersistentVolumeClaim) -> Resources {
-    let mut used = of_objects(Kind::PersistentVolumeClaim, 1);
+pub fn of_pvc(pvc: &PersistentVolumeClaim) -> ResourceList {
     let spec = pvc.spec.as_ref();
-    let requested = spec.and_then(|s| s.resources.as_ref()?.requests.as_ref()?.get("storage"));
+    let class = meta::annotation(&pvc.metadata, STORAGE_CLASS_ANNOTATION)
+        .or_else(|| spec?.storage_class_name.as_deref());
+    let requested = spec.and_then(|s| s.resources.as_ref()?.requests.as_ref());
     let allocated = pvc
         .status
         .as_ref()
-        .and_then(|s| s.allocated_resources.as_ref()?.get("storage"));
-    let storage = requested
-        .into_iter()
-        .chain(allocated)
-        .filter_map(|amount| quantity::parse_units(&amount.0))
-        .max();
-    let beta_class = meta::annotation(&pvc.metadata, "volume.beta.kubernetes.io/storage-class");
-    let class = beta_class
-        .or_else(|| spec?.storage_class_name.as_deref())
-        .filter(|class| !class.is_empty());
-    if let Some(class) = class {
-        used.set(
-            &format!("{class}.storageclass.storage.k8s.io/persistentvolumeclaims"),
-            1,
-        );
-    }
-    if let Some(storage) = storage {
-        used.set("requests.storage", storage);
-        if let Some(class) = class {
-            used.set(
-                &format!("{class}.storageclass.storage.k8s.io/requests.storage"),
-                storage,
-            );
-        }
-    }
-    used
+        .and_then(|s| s.allocated_resources.as_ref());
+    let used = quota::of_pvc(
+        class.unwrap_or_default(),
+        amount(requested, "storage"),
+        amount(allocated, "storage"),
+    );
+    with_count(Kind::PersistentVolumeClaim, used)
 }
 
-/// Returns a ResourceClaim's device usage by DeviceClass. A request with alternatives counts as the
-/// most that any alternative would take.
-pub fn of_resource_claim(claim: &ResourceClaim) -> Resources {
-    let mut used = Resources::default();
-    for request in claim
-        .spec
-        .iter()
-        .flat_map(|spec| &spec.devices)
-        .flat_map(|devices| devices.requests.iter().flatten())
-    {
-        let exact = request
-            .exactly
-            .iter()
-            .map(|r| (&r.device_class_name, &r.allocation_mode, r.count));
-        let alternatives = request
-            .first_available
-            .iter()
-            .flatten()
-            .map(|r| (&r.device_class_name, &r.allocation_mode, r.count));
-        let mut max_usage = Resources::default();
-        for (class, mode, count) in exact.chain(alternatives) {
-            let name = format!("{class}{DEVICE_CLASS_SUFFIX}");
-            let count = if mode.as_deref() == Some("All") {
-                MAX_DEVICES_PER_CLAIM
-            } else {
-                count.unwrap_or(1)
-            };
-            max_usage.set(&name, max_usage.get(&name).max(count));
-        }
-        used.add(&max_usage);
-    }
-    used
-}
-
-/// Returns a ResourceClaim's usage under the extended resource names of its DeviceClasses.
-/// `owner_usage` is the usage of the pod for whose extended resources the claim was generated, which
-/// is not counted again.
-pub fn of_claim_as_extended_resources(
+/// Returns a ResourceClaim's usage by DeviceClass and by extended resource, without its count.
+/// `owner_usage` is the usage of the pod for whose extended resources the claim was generated.
+pub fn of_resource_claim(
     claim: &ResourceClaim,
     classes: &Store<DeviceClass>,
-    owner_usage: &Resources,
-) -> Resources {
-    let mut used = Resources::default();
-    for (name, count) in of_resource_claim(claim).iter() {
-        let class = name.trim_end_matches(DEVICE_CLASS_SUFFIX);
-        let explicit = classes
-            .get(&ObjectKey::new("", class))
-            .and_then(|class| explicit_name(class).map(str::to_owned));
-        for resource in explicit
-            .into_iter()
-            .chain([format!("{IMPLICIT_PREFIX}{class}")])
-        {
-            let name = format!("requests.{resource}");
-            used.set(&name, used.get(&name).saturating_add(count));
-        }
-    }
-    let mut remaining = Resources::default();
-    for (name, count) in used.iter() {
-        remaining.set(name, count.saturating_sub(owner_usage.get(name)).max(0));
-    }
-    remaining
+    owner_usage: &ResourceList,
+) -> ResourceList {
+    let requests = claim.spec.iter().flat_map(|spec| &spec.devices);
+    let requests = requests.flat_map(|devices| devices.requests.iter().flatten());
+    let mut used = quota::of_devices(requests.map(|request| {
+        let exact = request.exactly.iter();
+        let exact = exact.map(|r| (&r.device_class_name, &r.allocation_mode, r.count));
+        let alternatives = request.first_available.iter().flatten();
+        let alternatives =
+            alternatives.map(|r| (&r.device_class_name, &r.allocation_mode, r.count));
+        exact
+            .chain(alternatives)
+            .map(|(class, mode, count)| DeviceRequest {
+                class,
+                allocation_mode: mode.as_deref(),
+                count,
+            })
+    }));
+    let name_of = |class: &str| explicit_name(classes.get(&ObjectKey::new("", class))?);
+    used.extend(quota::of_devices_as_extended_resources(
+        &used,
+        name_of,
+        owner_usage,
+    ));
+    used
 }
 
 /// Returns the quota's namespace if the change has increased its headroom or removed a limit.
@@ -251,12 +162,7 @@ pub fn of_claim_as_extended_resources(
 pub fn namespace_with_freed_quota(pair: &OldNew<ResourceQuota>) -> Option<&str> {
     let headroom = |quota: &ResourceQuota, name: &String| {
         let status = quota.status.as_ref()?;
-        let amount = |list: &Option<BTreeMap<String, Quantity>>| {
-            list.as_ref()?
-                .get(name)
-                .and_then(|amount| parse_amount(name, amount))
-        };
-        Some(amount(&status.hard)?.saturating_sub(amount(&status.used)?))
+        Some(amount(status.hard.as_ref(), name)?.sub(&amount(status.used.as_ref(), name)?))
     };
     let old = pair.old.as_deref()?;
     let hard_limits = old
@@ -276,77 +182,37 @@ pub fn namespace_with_freed_quota(pair: &OldNew<ResourceQuota>) -> Option<&str> 
         .then(|| meta::namespace(&old.metadata))
 }
 
-/// Returns the quota's scope requirements as (scope, operator, values).
-fn scopes(quota: &ResourceQuota) -> impl Iterator<Item = (&str, &str, &[String])> {
+/// Returns what an object must match to count against the quota.
+pub fn scope_requirements(quota: &ResourceQuota) -> Vec<ScopeRequirement<'_>> {
     let spec = quota.spec.as_ref();
-    let plain = spec
-        .and_then(|s| s.scopes.as_ref())
-        .into_iter()
-        .flatten()
-        .map(|scope| (scope.as_str(), "Exists", [].as_slice()));
-    let selected = spec
-        .and_then(|s| s.scope_selector.as_ref()?.match_expressions.as_ref())
-        .into_iter()
-        .flatten();
-    plain.chain(selected.map(|e| {
-        (
-            e.scope_name.as_str(),
-            e.operator.as_str(),
-            e.values.as_deref().unwrap_or_default(),
-        )
-    }))
+    let plain = spec.and_then(|s| s.scopes.as_ref()).into_iter().flatten();
+    let plain = plain.map(|scope| ScopeRequirement::exists(scope));
+    let selected = spec.and_then(|s| s.scope_selector.as_ref()?.match_expressions.as_ref());
+    let selected = selected.into_iter().flatten().map(|e| ScopeRequirement {
+        scope: &e.scope_name,
+        operator: &e.operator,
+        values: e.values.iter().flatten().map(String::as_str).collect(),
+    });
+    plain.chain(selected).collect()
 }
 
-/// Returns whether scopes restrict the quota to some objects.
-pub fn has_scopes(quota: &ResourceQuota) -> bool {
-    scopes(quota).next().is_some()
-}
-
-/// Returns whether an object with these class names satisfies a PriorityClass or
-/// VolumeAttributesClass scope requirement.
-fn matches_class_scope(names: &[&str], operator: &str, values: &[String]) -> bool {
-    let is_listed = |name: &&str| values.iter().any(|value| value == name);
-    match operator {
-        "Exists" => !names.is_empty(),
-        "DoesNotExist" => names.is_empty(),
-        "In" => names.iter().any(is_listed),
-        _ => names.is_empty() || !names.iter().all(is_listed),
-    }
-}
-
-/// Returns whether the pod is in all of the quota's scopes.
-pub fn matches_pod(quota: &ResourceQuota, pod: &Pod) -> bool {
-    let Some(spec) = &pod.spec else {
-        return !has_scopes(quota);
-    };
-    let is_best_effort =
-        pod.status.as_ref().and_then(|s| s.qos_class.as_deref()) == Some("BestEffort");
-    let class: Vec<&str> = spec
-        .priority_class_name
-        .as_deref()
-        .into_iter()
-        .filter(|name| !name.is_empty())
-        .collect();
-    scopes(quota).all(|(scope, operator, values)| match scope {
-        "Terminating" => spec.active_deadline_seconds.is_some(),
-        "NotTerminating" => spec.active_deadline_seconds.is_none(),
-        "BestEffort" => is_best_effort,
-        "NotBestEffort" => !is_best_effort,
-        "PriorityClass" => matches_class_scope(&class, operator, values),
-        "CrossNamespacePodAffinity" => spec
+pub fn scopes_of_pod(pod: &Pod) -> Scopes<'_> {
+    let qos_class = pod.status.as_ref().and_then(|s| s.qos_class.as_deref());
+    pod.spec.as_ref().map_or(Scopes::None, |spec| Scopes::Pod {
+        has_active_deadline: spec.active_deadline_seconds.is_some(),
+        is_best_effort: qos_class == Some("BestEffort"),
+        has_cross_namespace_affinity: spec
             .affinity
             .as_ref()
             .is_some_and(has_cross_namespace_affinity),
-        _ => false,
+        priority_class: spec.priority_class_name.as_deref().unwrap_or_default(),
     })
 }
 
-/// Returns whether the PVC is in all of the quota's scopes.
-pub fn matches_pvc(quota: &ResourceQuota, pvc: &PersistentVolumeClaim) -> bool {
-    let classes = attributes_classes(pvc);
-    scopes(quota).all(|(scope, operator, values)| {
-        scope == "VolumeAttributesClass" && matches_class_scope(&classes, operator, values)
-    })
+pub fn scopes_of_pvc(pvc: &PersistentVolumeClaim) -> Scopes<'_> {
+    Scopes::Pvc {
+        attributes_classes: attributes_classes(pvc),
+    }
 }
 
 /// Returns whether any pod affinity or anti-affinity term sets `namespaces` or `namespaceSelector`.
@@ -409,27 +275,6 @@ mod tests {
             (None, quota("5", "4"), None),
         ] {
             assert_eq!(namespace_with_freed_quota(&OldNew { old, new }), expected);
-        }
-    }
-
-    #[test]
-    fn amounts_round_trip_in_canonical_form() {
-        for (name, amount, expected) in [
-            ("cpu", 1_500, "1500m"),
-            ("limits.cpu", 2_000, "2"),
-            ("requests.memory", 1 << 30, "1Gi"),
-            ("memory", 1_536 << 20, "1536Mi"),
-            ("memory", 200_000_000, "200M"),
-            ("requests.storage", 0, "0"),
-            ("pods", 2_048, "2048"),
-            ("count/secrets", 3_000, "3k"),
-        ] {
-            let text = format_amount(name, amount);
-            assert_eq!(
-                (text.0.as_str(), parse_amount(name, &text)),
-                (expected, Some(amount)),
-                "{name}"
-            );
         }
     }
 }

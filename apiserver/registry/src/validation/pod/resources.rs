@@ -1,8 +1,10 @@
 //! Validation of resource names, requests and limits (`pkg/apis/core/v1/helper`), and their
 //! aggregation over a pod's containers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use kontiki_machinery::resource_list;
+pub use kontiki_machinery::resource_list::{HUGE_PAGES_PREFIX, ResourceList};
 use kontiki_tree::Value;
 
 use crate::field::{Errors, Path};
@@ -10,7 +12,6 @@ use crate::quantity::Quantity;
 use crate::validation::field_value::FieldValue;
 use crate::validation::names;
 
-pub const HUGE_PAGES_PREFIX: &str = "hugepages-";
 const STANDARD_CONTAINER_RESOURCES: &[&str] = &["cpu", "memory", "ephemeral-storage"];
 /// The resource names without a domain prefix that a ResourceQuota can limit.
 pub const STANDARD_QUOTA_RESOURCES: &[&str] = &[
@@ -325,9 +326,6 @@ fn validate_pod_level_resource_name(resource: &str, path: &Path, errors: &mut Er
     }
 }
 
-/// Quantities by resource name.
-pub type ResourceList = BTreeMap<String, Quantity>;
-
 /// Parses a resource list, skipping values that are not valid quantities.
 pub fn parse_resource_list(list: &FieldValue<'_>) -> ResourceList {
     list.entries()
@@ -335,62 +333,20 @@ pub fn parse_resource_list(list: &FieldValue<'_>) -> ResourceList {
         .collect()
 }
 
-/// Adds each quantity in `addend` to `total`.
-pub fn add_resource_list(total: &mut ResourceList, addend: &ResourceList) {
-    for (name, amount) in addend {
-        let sum = total
-            .get(name)
-            .map_or_else(|| amount.clone(), |current| current.add(amount));
-        total.insert(name.clone(), sum);
-    }
-}
-
-/// Aggregates the containers' `requests` or `limits`. For each resource the result is the larger of
-/// two values: the sum over regular containers and sidecars, and the peak of any init container
-/// plus the sidecars started before it.
+/// Returns the [`resource_list::aggregate`] of the containers' `requests` or `limits`.
 pub fn aggregate_container_resources(spec: &FieldValue<'_>, list: &str) -> ResourceList {
-    let zero = || Quantity::from_value(0);
-    let container_resources =
+    let amounts =
         |container: &FieldValue<'_>| parse_resource_list(&container.get("resources").get(list));
-    let mut total = ResourceList::new();
-    let mut sidecars = ResourceList::new();
-    let mut init_peak = ResourceList::new();
-    spec.get("containers")
-        .items()
-        .for_each(|container| add_resource_list(&mut total, &container_resources(&container)));
-    for container in spec.get("initContainers").items() {
-        let mut usage = container_resources(&container);
-        if container.get("restartPolicy").text() == "Always" {
-            add_resource_list(&mut total, &usage);
-            add_resource_list(&mut sidecars, &usage);
-            continue;
-        }
-        // For a resource that this container does not name, the sidecars alone never exceed the
-        // total.
-        let running_sidecars: ResourceList = usage
-            .keys()
-            .filter_map(|name| Some((name.clone(), sidecars.get(name)?.clone())))
-            .collect();
-        add_resource_list(&mut usage, &running_sidecars);
-        for (resource, q) in usage {
-            let peak = init_peak.remove(&resource).unwrap_or_else(zero).max(q);
-            init_peak.insert(resource, peak);
-        }
-    }
-    for (resource, q) in init_peak {
-        let peak = total.remove(&resource).unwrap_or_else(zero).max(q);
-        total.insert(resource, peak);
-    }
-    total
+    let init_containers = spec.get("initContainers").items();
+    resource_list::aggregate(
+        spec.get("containers").items().map(|c| amounts(&c)),
+        init_containers.map(|c| (amounts(&c), c.get("restartPolicy").text() == "Always")),
+    )
 }
 
 /// Returns the pod's effective `requests` or `limits`: the containers' aggregate, overridden by
 /// pod-level values. Pod overhead is not included.
 pub fn effective_pod_resources(spec: &FieldValue<'_>, list: &str) -> ResourceList {
-    let mut effective = aggregate_container_resources(spec, list);
     let pod_level = parse_resource_list(&spec.get("resources").get(list));
-    effective.extend(pod_level.into_iter().filter(|(name, _)| {
-        ["cpu", "memory"].contains(&name.as_str()) || name.starts_with(HUGE_PAGES_PREFIX)
-    }));
-    effective
+    resource_list::effective(aggregate_container_resources(spec, list), pod_level)
 }
