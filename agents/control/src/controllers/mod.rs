@@ -31,7 +31,7 @@ pub mod scale;
 pub mod storage;
 mod subject;
 pub mod template;
-mod template_equality;
+pub mod template_equality;
 pub mod workload;
 
 use std::collections::BTreeMap;

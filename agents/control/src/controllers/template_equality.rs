@@ -4,6 +4,8 @@
 //! compares quantities as numbers. Clients therefore write one template in several ways.
 //!
 //! Template hashes do not use this form, because existing pods carry them in their labels.
+//!
+//! The registry's test `template_equality` checks the lists below against the schema.
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use serde_json::Value;
@@ -27,6 +29,7 @@ const VALUE_FIELDS: &[&str] = &[
     "chapAuthDiscovery",
     "chapAuthSession",
     "divisor",
+    "failureThreshold",
     "generation",
     "hostIPC",
     "hostNetwork",
@@ -35,19 +38,22 @@ const VALUE_FIELDS: &[&str] = &[
     "initialDelaySeconds",
     "metadata",
     "partition",
+    "periodSeconds",
     "readOnly",
     "resources",
     "spec",
     "sslEnabled",
     "stdin",
     "stdinOnce",
+    "successThreshold",
+    "timeoutSeconds",
     "tty",
 ];
 /// The pointers to strings for which the empty string is valid and has a meaning of its own.
 const STRING_POINTERS: &[&str] = &["storageClassName", "volumeAttributesClassName"];
 
 /// Returns a value that is equal for two templates if they describe the same pods.
-pub(super) fn canonical_form(template: &PodTemplateSpec) -> Value {
+pub fn canonical_form(template: &PodTemplateSpec) -> Value {
     let mut value = meta::to_json(template);
     canonicalize("", &mut value);
     value

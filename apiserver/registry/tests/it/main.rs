@@ -17,6 +17,7 @@ mod quota_usage;
 mod replay;
 mod resource_types;
 mod shared_trees;
+mod template_equality;
 mod typed_decoding;
 mod upstream_rules;
 mod validation_cases;
