@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::invariant::{self, Invariant};
 use kontiki_base::{check, limits};
@@ -21,9 +22,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::component_metrics::{QueueMetrics, QueueSeries};
 
-/// The delay after the first failure of a key.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-const MAX_BACKOFF: Duration = Duration::from_secs(1000);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1000));
 
 /// The value of `WorkQueue::waiting_since_ms` while no key is ready.
 const NOT_WAITING: u64 = u64::MAX;
@@ -248,9 +247,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
             *count = count.saturating_add(1);
             *count
         };
-        let backoff = INITIAL_BACKOFF
-            .saturating_mul(1u32.checked_shl(count - 1).unwrap_or(u32::MAX))
-            .min(MAX_BACKOFF);
+        let backoff = BACKOFF.delay(count - 1);
         self.add_after(key, backoff);
         backoff
     }

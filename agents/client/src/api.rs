@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::code::Retry;
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
@@ -39,6 +40,8 @@ pub const WEBHOOK_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time after which a request is no longer retried, counted from its first attempt.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 
 /// Maximum size of a gRPC message. Current servers stay far below it, but earlier versions put 256
 /// objects into one message regardless of their size.
@@ -1026,7 +1029,7 @@ impl Client {
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         let started = self.env.now_mono();
-        let mut backoff = Duration::from_millis(10);
+        let mut backoff = RETRY_BACKOFF;
         let mut attempts: usize = 0;
         let mut has_failed_webhook = false;
         loop {
@@ -1076,20 +1079,10 @@ impl Client {
             }
             if retry == Retry::Backoff || attempts.is_multiple_of(self.servers.current().len()) {
                 tracing::debug!(op, %error, attempts, "retrying API request");
-                self.env
-                    .sleep(jittered(backoff, self.env.random_u64()))
-                    .await;
-                backoff = (backoff * 2).min(Duration::from_secs(1));
+                backoff.wait(&*self.env).await;
             }
         }
     }
-}
-
-/// Returns a random duration between half of `duration` and `duration`.
-pub fn jittered(duration: Duration, random: u64) -> Duration {
-    let half = duration / 2;
-    let nanos = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);
-    half + Duration::from_nanos(random % nanos)
 }
 
 /// Returns the group, version and resource of a kind as a protobuf message.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, limits};
@@ -18,6 +19,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer than the slowest caller, the VPA recommender, takes to ask again.
 const REPORT_PERIOD: Duration = Duration::from_secs(12);
 const MAX_PANIC_BACKOFF: Duration = Duration::from_secs(60);
+const PANIC_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), MAX_PANIC_BACKOFF);
 /// An overrun that no change of an object ends is retried after this time.
 const KEY_OVERRUN_TTL: Duration = Duration::from_mins(10);
 /// Events expire after an hour, so they are repeated.
@@ -27,7 +29,7 @@ const EVENT_INTERVAL: Duration = Duration::from_mins(10);
 pub(super) enum Cause {
     Panic {
         message: String,
-        backoff: Duration,
+        backoff: Backoff,
         retry_at: MonoTime,
     },
     Overrun(Overrun),
@@ -111,24 +113,25 @@ impl Quarantine {
         now: MonoTime,
     ) -> Duration {
         let key = entry_key(work);
-        let backoff = match self.0.get(&key).map(|entry| &entry.cause) {
-            Some(Cause::Panic { backoff, .. }) => MAX_PANIC_BACKOFF.min(*backoff * 2),
+        let mut backoff = match self.0.get(&key).map(|entry| &entry.cause) {
+            Some(Cause::Panic { backoff, .. }) => *backoff,
             Some(Cause::Overrun(_)) => return RECHECK_INTERVAL,
             None if self.0.len() >= limits::MAX_QUARANTINED_KEYS => return MAX_PANIC_BACKOFF,
-            None => Duration::from_secs(1),
+            None => PANIC_BACKOFF,
         };
+        let delay = backoff.next_delay();
         let entry = Entry {
             cause: Cause::Panic {
                 message: message.to_owned(),
                 backoff,
-                retry_at: now.plus(backoff),
+                retry_at: now.plus(delay),
             },
             revision: work.revision(),
             refused: Some((work.clone(), now)),
             last_event: self.0.get(&key).and_then(|entry| entry.last_event),
         };
         self.0.insert(key, entry);
-        backoff.min(RECHECK_INTERVAL)
+        delay.min(RECHECK_INTERVAL)
     }
 
     /// Adds an overrun, unless it has expired or one of the same or a later version is known.

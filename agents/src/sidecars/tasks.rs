@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::{Term, limits};
 use kontiki_client::AbortOnDrop;
 use kontiki_client::events::Recorder;
@@ -25,8 +26,8 @@ use crate::informer::Caches;
 
 /// The event source and field manager.
 const CONTROLLER_NAME: &str = "csi-controller";
-/// The initial and the maximum backoff after a step that made no progress.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+/// The delay after a step that made no progress.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
 struct TermContext {
     caches: Arc<Caches>,
@@ -113,8 +114,7 @@ impl TermContext {
     }
 
     async fn sync_object(&self, id: &ObjectId, permits: &Semaphore) {
-        let mut backoff = RETRY_BACKOFF.0;
-        let mut failures = 0;
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let permit = permits.acquire().await;
             let containment = &self.caches.containment;
@@ -125,6 +125,7 @@ impl TermContext {
                 &self.caches.state(),
             );
             let work = Arc::new(work);
+            let failures = backoff.failures() as usize;
             let sync = async {
                 let step = {
                     let state = self.caches.state();
@@ -143,8 +144,7 @@ impl TermContext {
                 }
             };
             if !progressed {
-                self.caches.env.sleep(backoff).await;
-                (backoff, failures) = ((backoff * 2).min(RETRY_BACKOFF.1), failures + 1);
+                self.caches.env.sleep(backoff.next_delay()).await;
             }
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::Env;
 use kontiki_base::limits;
 use kontiki_base::problem::{Cause, Problem};
@@ -20,8 +21,8 @@ use crate::egress::error::RemoteError;
 use crate::egress::remote::{RemoteClient, RemoteSettings};
 use crate::error::ConfigError;
 
-/// The initial and the maximum delay after a failed send.
-const RETRY_BACKOFF: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
+/// The delay after a failed send.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 /// How often a receiver may answer with status 500 before the events count as the cause. Upstream
 /// gives up on a batch after as many attempts.
 const MAX_INTERNAL_ERRORS: u32 = 5;
@@ -119,11 +120,10 @@ impl AuditWebhook {
                 () = self.batch_ready.notified() => {}
                 () = env.sleep(self.max_wait) => {}
             }
-            let mut backoff = RETRY_BACKOFF[0];
+            let mut backoff = RETRY_BACKOFF;
             while let Err(error) = self.flush(env, on_drop).await {
                 tracing::warn!(%error, "cannot send events to the audit webhook; retrying");
-                env.sleep(backoff).await;
-                backoff = RETRY_BACKOFF[1].min(backoff * 2);
+                env.sleep(backoff.next_delay()).await;
             }
         }
     }

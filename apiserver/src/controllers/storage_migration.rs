@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _, stream};
+use kontiki_base::backoff::Backoff;
 use kontiki_base::kv::{KeyValue, RangeReq};
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, KeyRange, Revision};
@@ -42,8 +43,7 @@ const CONCURRENT_WRITES: usize = 16;
 const CONCURRENT_MIGRATIONS: usize = 32;
 /// A pass ends early after this many failures, because the cause is then not in single objects.
 const MAX_FAILURES: usize = 100;
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
 /// The condition of a CRD whose objects are being migrated.
 const CRD_CONDITION: &str = "StorageMigrating";
 
@@ -111,11 +111,10 @@ impl<'a> Migration<'a> {
 
     /// Works on the migration until it has finished or has been deleted.
     async fn run(self) {
-        let mut delay = MIN_RETRY_DELAY;
+        let mut backoff = RETRY_BACKOFF;
         while let Err(status) = self.attempt().await {
             tracing::debug!(name = self.target.name, %status, "storage migration failed; retrying");
-            self.ctx.env.sleep(delay).await;
-            delay = (delay * 2).min(MAX_RETRY_DELAY);
+            self.ctx.env.sleep(backoff.next_delay()).await;
         }
     }
 

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::MonoTime;
 use kontiki_base::invariant::Invariant;
 use kontiki_base::object::ObjectKey;
@@ -33,7 +34,7 @@ use crate::packed::PackedPod;
 
 /// An unschedulable pod is tried again after this time, even if no event concerned it.
 pub const FLUSH_INTERVAL: Duration = Duration::from_secs(300);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 #[derive(Debug)]
 enum State {
@@ -171,8 +172,7 @@ impl SchedulingQueue {
     pub fn retry_with_backoff(&mut self, key: &ObjectKey, now: MonoTime) {
         let sequence = self.next_sequence();
         self.update(key, |entry| {
-            entry.backoff_until =
-                now.plus(Duration::from_secs(1 << entry.failures.min(4)).min(MAX_BACKOFF));
+            entry.backoff_until = now.plus(BACKOFF.delay(entry.failures));
             entry.failures = entry.failures.saturating_add(1);
             entry.sequence = sequence;
             entry.state = State::Backoff;

@@ -11,6 +11,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use kontiki_base::Revision;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::MonoTime;
 use kontiki_machinery::cidr::IpFamily;
 use nix::errno::Errno;
@@ -38,16 +39,15 @@ const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
 const REVISION_PREFIX: [u8; 8] = *b"\xfd\x02kontik";
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// A frame can be lost, so a new holder repeats its announcement after this delay. The delay doubles
-/// up to the second value.
-const ANNOUNCEMENT_DELAYS: (Duration, Duration) =
-    (Duration::from_millis(200), Duration::from_secs(10));
+/// A frame can be lost, so a new holder repeats its announcement after these delays.
+const ANNOUNCEMENT_DELAYS: Backoff =
+    Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 
 /// When the holder of an address announces it. A new schedule is due at once.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Schedule {
     next: MonoTime,
-    delay: Duration,
+    announcements: u32,
 }
 
 impl Schedule {
@@ -55,9 +55,8 @@ impl Schedule {
     pub fn take_turn(&mut self, now: MonoTime) -> bool {
         let is_due = now >= self.next;
         if is_due {
-            let (first, last) = ANNOUNCEMENT_DELAYS;
-            self.delay = (self.delay * 2).clamp(first, last);
-            self.next = now.plus(self.delay);
+            self.next = now.plus(ANNOUNCEMENT_DELAYS.delay(self.announcements));
+            self.announcements = self.announcements.saturating_add(1);
         }
         is_due
     }

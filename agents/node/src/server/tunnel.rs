@@ -14,8 +14,8 @@ use http_body_util::Empty;
 use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use kontiki_base::backoff::Backoff;
 use kontiki_base::{format_error_chain, limits};
-use kontiki_client::api::jittered;
 use kontiki_client::tunnel::{self, TunnelError, Upgraded};
 use kontiki_client::{AbortOnDrop, ApiConfig};
 use kontiki_proto::tunnel::{
@@ -29,8 +29,9 @@ use crate::context::{NodeContext, SessionState, TunnelState};
 
 /// How often the list of servers and the node's certificate are checked for changes.
 const CONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+/// The backoff is reset after a tunnel that lasted this long.
+const BACKOFF_RESET_PERIOD: Duration = Duration::from_secs(5);
 
 struct Tunnels {
     server: Arc<KubeletServer>,
@@ -116,7 +117,7 @@ impl Tunnels {
         let env = &self.ctx.env;
         let mut session = self.ctx.session_state.subscribe();
         let mut id = env.random_u64();
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = BACKOFF;
         loop {
             let api = self.server.current_api();
             session.mark_unchanged();
@@ -135,16 +136,15 @@ impl Tunnels {
                         tracing::info!(server = url, error, "tunnel failed");
                     }
                 }
-                if env.now_mono().since(since) >= MAX_BACKOFF {
-                    backoff = MIN_BACKOFF;
+                if env.now_mono().since(since) >= BACKOFF_RESET_PERIOD {
+                    backoff.reset();
                 }
             }
             // A new session is a sign that a server or the network is back.
             tokio::select! {
-                () = env.sleep(jittered(backoff, env.random_u64())) => {}
+                () = backoff.wait(&**env) => {}
                 () = wait_for_new_session(&mut session) => {}
             }
-            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 

@@ -6,9 +6,9 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_base::backoff::jittered;
 use kontiki_base::env::{Env, MonoTime, WallMs};
 use kontiki_base::limits;
-use kontiki_client::api::jittered;
 use kontiki_client::transport::{Channel, ServerPool};
 use kontiki_proto::node as pb;
 use kontiki_proto::node::agent_message::Message as Up;

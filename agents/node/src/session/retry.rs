@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+use kontiki_base::backoff::Backoff;
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// A session that lasted this long worked, so its end says nothing about the other servers.
 const MIN_WORKING_SESSION: Duration = Duration::from_secs(1);
 /// The backoff is reset after a session that lasted this long.
@@ -13,14 +14,14 @@ const BACKOFF_RESET_PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct Retry {
     /// The number of attempts that have failed since the last session that worked.
     failures: usize,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl Retry {
     pub(super) const fn new() -> Self {
         Self {
             failures: 0,
-            backoff: MIN_BACKOFF,
+            backoff: BACKOFF,
         }
     }
 
@@ -33,7 +34,7 @@ impl Retry {
     /// Returns the delay after an attempt whose session was established for `duration`.
     pub(super) fn delay_after(&mut self, duration: Duration, servers: usize) -> Duration {
         if duration >= BACKOFF_RESET_PERIOD {
-            self.backoff = MIN_BACKOFF;
+            self.backoff.reset();
         }
         if duration >= MIN_WORKING_SESSION && servers > 1 {
             self.failures = 0;
@@ -43,8 +44,7 @@ impl Retry {
         if !self.failures.is_multiple_of(servers) {
             return Duration::ZERO;
         }
-        let next = (self.backoff * 2).min(MAX_BACKOFF);
-        std::mem::replace(&mut self.backoff, next)
+        self.backoff.next_delay()
     }
 }
 

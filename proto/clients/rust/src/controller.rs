@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use serde::de::DeserializeOwned;
 
+use crate::backoff;
 use crate::error::{Error, Result};
 use crate::informer::Informer;
 use crate::object::Key;
@@ -72,18 +73,18 @@ impl Controller {
     where
         F: Future<Output = Result<Option<Duration>, E>>,
     {
-        let mut backoff = HashMap::new();
+        let mut failures: HashMap<Key, u32> = HashMap::new();
         loop {
             let key = tokio::select! {
                 biased;
                 Some(error) = self.informers.next() => return Err(error),
                 key = self.queue.next() => key,
             };
-            let previous = backoff.remove(&key);
+            let earlier_failures = failures.remove(&key).unwrap_or(0);
             let delay = reconcile(key.clone()).await.unwrap_or_else(|error| {
-                let delay = previous.map_or(MIN_BACKOFF, |last| MAX_BACKOFF.min(last * 2));
+                let delay = backoff::delay(MIN_BACKOFF, MAX_BACKOFF, earlier_failures);
                 tracing::warn!("cannot reconcile {key}; retrying in {delay:?}: {error:#}");
-                backoff.insert(key.clone(), delay);
+                failures.insert(key.clone(), earlier_failures.saturating_add(1));
                 Some(delay)
             });
             if let Some(delay) = delay {

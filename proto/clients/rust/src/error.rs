@@ -6,6 +6,8 @@ use std::time::Duration;
 use tonic::Code;
 use tonic_types::StatusExt as _;
 
+use crate::backoff;
+
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -80,7 +82,7 @@ impl Error {
     /// request cannot succeed later or at another server.
     pub(crate) fn retry_delay(&self, failures: u32) -> Option<Duration> {
         let status = self.status()?;
-        let backoff = (MIN_RETRY_DELAY * (1 << failures.min(8))).min(MAX_RETRY_DELAY);
+        let backoff = backoff::delay(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures);
         match (status.code, status.http_status) {
             (_, Some(429)) => Some(status.retry_after.unwrap_or(backoff)),
             // tonic also reports a broken connection with the last three codes.

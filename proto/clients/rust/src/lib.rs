@@ -20,6 +20,7 @@
 //! ```
 
 mod api;
+mod backoff;
 mod client;
 mod config;
 mod controller;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use kontiki_base::backoff::Backoff;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
@@ -20,9 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::child::{kernel_state, log_to};
 
-/// The backoff doubles after each quick failure, up to [`MAX_BACKOFF`].
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// The backoff is reset when a process has run for this long.
 const BACKOFF_RESET_PERIOD: Duration = Duration::from_secs(2);
@@ -303,7 +302,7 @@ impl Supervisor {
 
     /// Runs the process whenever it is enabled. If this is cancelled, it stays in `self.child`.
     async fn keep_running(&mut self) {
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = BACKOFF;
         while self.desired.wait_for(|s| s.is_enabled).await.is_ok() {
             let spec = self.spec.lock().clone();
             let started = Instant::now();
@@ -318,12 +317,11 @@ impl Supervisor {
                 true
             });
             if has_failed {
-                backoff = if started.elapsed() > BACKOFF_RESET_PERIOD {
-                    MIN_BACKOFF
-                } else {
-                    (backoff * 2).min(MAX_BACKOFF)
-                };
-                sleep(spec.restart_delay.unwrap_or(backoff)).await;
+                if started.elapsed() > BACKOFF_RESET_PERIOD {
+                    backoff.reset();
+                }
+                let delay = backoff.next_delay();
+                sleep(spec.restart_delay.unwrap_or(delay)).await;
             }
         }
     }

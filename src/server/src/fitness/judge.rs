@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
 use kontiki_base::problem::Cause;
@@ -18,9 +19,8 @@ use kontiki_proto::store::{Impact, Problem};
 use super::assess::Member;
 use super::problem::{self, Class};
 
-/// The time between a server's first two transfers. It doubles while they keep coming.
-const MIN_TRANSFER_COOLDOWN: Duration = Duration::from_secs(10);
-const MAX_TRANSFER_COOLDOWN: Duration = Duration::from_secs(120);
+/// The time between a server's transfers. It doubles while they keep coming.
+const TRANSFER_COOLDOWN: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(120));
 
 /// What a server concludes from the reports of all members.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -235,6 +235,8 @@ fn most_telling(mut problems: Vec<&Problem>) -> Vec<Problem> {
 #[derive(Debug, Default)]
 pub(super) struct TransferCooldown {
     last_transfer: Option<(MonoTime, Duration)>,
+    /// How many transfers came in quick succession before the last one.
+    repeats: u32,
 }
 
 impl TransferCooldown {
@@ -244,10 +246,10 @@ impl TransferCooldown {
     }
 
     pub(super) fn record_transfer(&mut self, now: MonoTime) {
-        let cooldown = match self.last_transfer {
-            Some((at, cooldown)) if now.since(at) < cooldown * 2 => cooldown * 2,
-            _ => MIN_TRANSFER_COOLDOWN,
+        self.repeats = match self.last_transfer {
+            Some((at, cooldown)) if now.since(at) < cooldown * 2 => self.repeats.saturating_add(1),
+            _ => 0,
         };
-        self.last_transfer = Some((now, cooldown.min(MAX_TRANSFER_COOLDOWN)));
+        self.last_transfer = Some((now, TRANSFER_COOLDOWN.delay(self.repeats)));
     }
 }

@@ -1,30 +1,49 @@
 //! Exponential backoff for container restarts and image pulls: starts at 10 s, doubles up to 300 s,
 //! and resets after 600 s without a failure.
 
+use std::time::Duration;
+
+use kontiki_base::backoff::Backoff;
 use kontiki_machinery::duration;
 
-pub const INITIAL_BACKOFF_MS: i64 = 10_000;
-pub const MAX_BACKOFF_MS: i64 = 300_000;
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
+/// For a failed admission, volume setup or sandbox creation.
+const POD_SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 /// The backoff resets once a container has run this long, or the last failed pull is this old.
-pub const BACKOFF_RESET_PERIOD_MS: i64 = 2 * MAX_BACKOFF_MS;
+pub const BACKOFF_RESET_PERIOD_MS: i64 = 600_000;
 
 /// The backoff state of one repeatedly failing operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Backoff {
-    /// The delay after the latest failure; 0 before the first failure.
-    pub delay_ms: i64,
+pub struct BackoffState {
+    /// The number of consecutive failures.
+    pub failures: u32,
     /// When the delay was last advanced.
     pub last_update_ms: i64,
 }
 
-impl Backoff {
+impl BackoffState {
     /// Returns the backoff after one failure. Also used when the number of earlier failures is
     /// unknown.
     pub fn initial(at_ms: i64) -> Self {
         Self {
-            delay_ms: INITIAL_BACKOFF_MS,
+            failures: 1,
             last_update_ms: at_ms,
         }
+    }
+
+    /// Returns the delay after the latest failure of a container or a pull; 0 before the first.
+    pub fn delay_ms(self) -> i64 {
+        self.delay_ms_of(RESTART_BACKOFF)
+    }
+
+    /// Like [`Self::delay_ms`], for a step that sets the pod up.
+    pub fn setup_delay_ms(self) -> i64 {
+        self.delay_ms_of(POD_SETUP_BACKOFF)
+    }
+
+    fn delay_ms_of(self, backoff: Backoff) -> i64 {
+        let delay = self.failures.checked_sub(1).map(|n| backoff.delay(n));
+        i64::try_from(delay.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
     }
 
     /// Returns the earliest time of the next attempt after a failure at `failed_ms` that followed
@@ -33,7 +52,7 @@ impl Backoff {
         if healthy_ms >= BACKOFF_RESET_PERIOD_MS {
             failed_ms
         } else {
-            failed_ms.saturating_add(self.delay_ms)
+            failed_ms.saturating_add(self.delay_ms())
         }
     }
 
@@ -42,13 +61,9 @@ impl Backoff {
     pub fn advance(self, now_ms: i64, healthy_ms: i64) -> Self {
         let is_reset = healthy_ms >= BACKOFF_RESET_PERIOD_MS
             || now_ms - self.last_update_ms >= BACKOFF_RESET_PERIOD_MS;
-        let delay_ms = if is_reset || self.delay_ms == 0 {
-            INITIAL_BACKOFF_MS
-        } else {
-            (self.delay_ms * 2).min(MAX_BACKOFF_MS)
-        };
+        let earlier_failures = if is_reset { 0 } else { self.failures };
         Self {
-            delay_ms,
+            failures: earlier_failures.saturating_add(1),
             last_update_ms: now_ms,
         }
     }
@@ -66,7 +81,7 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_five_minutes() {
-        let mut backoff = Backoff::default();
+        let mut backoff = BackoffState::default();
         let mut now = 0;
         let mut delays = Vec::new();
         for _ in 0..8 {
@@ -80,8 +95,8 @@ mod tests {
 
     #[test]
     fn backoff_resets_after_a_healthy_period() {
-        let saturated = Backoff {
-            delay_ms: MAX_BACKOFF_MS,
+        let saturated = BackoffState {
+            failures: 6,
             last_update_ms: 0,
         };
         assert_eq!(
@@ -91,13 +106,13 @@ mod tests {
         assert_eq!(
             saturated
                 .advance(1_000_000, BACKOFF_RESET_PERIOD_MS)
-                .delay_ms,
-            INITIAL_BACKOFF_MS
+                .delay_ms(),
+            10_000
         );
-        assert_eq!(saturated.advance(1, 0).delay_ms, MAX_BACKOFF_MS);
+        assert_eq!(saturated.advance(1, 0).delay_ms(), 300_000);
         assert_eq!(
-            saturated.advance(BACKOFF_RESET_PERIOD_MS, 0).delay_ms,
-            INITIAL_BACKOFF_MS
+            saturated.advance(BACKOFF_RESET_PERIOD_MS, 0).delay_ms(),
+            10_000
         );
     }
 

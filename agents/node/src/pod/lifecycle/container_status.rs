@@ -357,7 +357,7 @@ impl StatusBuilder<'_> {
     }
 
     fn crash_loop_state(&self, c: &Container, observed: &ObservedContainer) -> ContainerState {
-        let delay = format_go_duration(crash_backoff(self.pod_state, observed).delay_ms);
+        let delay = format_go_duration(crash_backoff(self.pod_state, observed).delay_ms());
         waiting(
             "CrashLoopBackOff",
             Some(format!(

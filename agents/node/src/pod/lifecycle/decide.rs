@@ -6,7 +6,7 @@
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::backoff::Backoff;
+use super::backoff::BackoffState;
 use super::outcome::{Outcome, pod_outcome};
 use super::pod_state::{DEADLINE_EXCEEDED, Op, PodFailure, PodState};
 use super::probe::{self, ProbeKind};
@@ -452,12 +452,12 @@ pub fn restart_at(pod_state: &PodState, observed: &ObservedContainer) -> i64 {
 
 /// Returns the crash backoff of an exited container. A restarted agent has lost the backoff state
 /// and assumes the initial delay.
-pub fn crash_backoff(pod_state: &PodState, observed: &ObservedContainer) -> Backoff {
+pub fn crash_backoff(pod_state: &PodState, observed: &ObservedContainer) -> BackoffState {
     let assumed = || {
         if observed.attempt == 0 {
-            Backoff::default()
+            BackoffState::default()
         } else {
-            Backoff::initial(pod_state.started_ms(observed).unwrap_or(0))
+            BackoffState::initial(pod_state.started_ms(observed).unwrap_or(0))
         }
     };
     pod_state
@@ -502,10 +502,10 @@ pub fn advance_crash_backoff(
     let is_reset =
         find_container(pod, &observed.name).is_some_and(|c| has_spec_changed(pod, c, observed));
     let backoff = if is_reset {
-        Backoff::default()
+        BackoffState::default()
     } else {
         // The time since the exit was spent in backoff, and does not count towards a reset.
-        Backoff {
+        BackoffState {
             last_update_ms: now_ms,
             ..crash_backoff(pod_state, observed).advance(exited_ms, ran_ms)
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use kontiki_model::dra::extended_resources;
 
-use super::backoff::Backoff;
+use super::backoff::BackoffState;
 use super::probe::ContainerProbes;
 use super::reported_container_statuses;
 use crate::pod_spec::{find_container, spec};
@@ -50,7 +50,7 @@ pub struct Blocked {
     pub image: String,
     /// The earliest time of the next attempt.
     pub until_ms: i64,
-    pub backoff: Backoff,
+    pub backoff: BackoffState,
 }
 
 /// The reason and message with which the agent has permanently failed a pod.
@@ -129,7 +129,7 @@ pub struct PodState {
     /// Names of the containers whose image has been found or pulled for the next start.
     pub image_ready: BTreeSet<String>,
     /// By container name.
-    pub crash_backoffs: BTreeMap<String, Backoff>,
+    pub crash_backoffs: BTreeMap<String, BackoffState>,
     /// By container ID.
     pub probes: BTreeMap<String, ContainerProbes>,
     /// The end of the grace period of each container that is being stopped, by ID.
@@ -173,7 +173,7 @@ pub struct PodState {
     /// Whether the pod's resource claims have been unprepared.
     pub claims_unprepared: bool,
     /// Delays the replacement of sandboxes that come up without an IP.
-    pub sandbox_backoff: Backoff,
+    pub sandbox_backoff: BackoffState,
 }
 
 impl PodState {

@@ -1,13 +1,10 @@
 //! Applies the result of a finished step to the pod's in-memory state.
 
 use crate::pod::executor::StepError;
-use crate::pod::lifecycle::backoff::Backoff;
+use crate::pod::lifecycle::backoff::BackoffState;
 use crate::pod::lifecycle::pod_state::{Blocked, PodFailure, PodState};
 use crate::pod::lifecycle::step::Step;
 
-/// Initial and maximum delay before a failed admission, volume setup or sandbox creation is
-/// retried. The delay doubles each time.
-const POD_SETUP_BACKOFF_MS: (i64, i64) = (250, 8_000);
 /// Delay before a failed resize is retried.
 const RESIZE_RETRY_DELAY_MS: i64 = 5_000;
 
@@ -29,17 +26,16 @@ pub(super) fn apply(pod_state: &mut PodState, step: Step, result: Result<(), Ste
             let previous = pod_state
                 .pod_blocked
                 .as_ref()
-                .map_or(0, |b| b.backoff.delay_ms);
-            let delay_ms = (previous * 2).clamp(POD_SETUP_BACKOFF_MS.0, POD_SETUP_BACKOFF_MS.1);
-            let backoff = Backoff {
-                delay_ms,
+                .map_or(0, |b| b.backoff.failures);
+            let backoff = BackoffState {
+                failures: previous.saturating_add(1),
                 last_update_ms: now,
             };
             pod_state.pod_blocked = Some(Blocked {
                 reason: e.reason,
                 message: e.message,
                 image: e.image,
-                until_ms: now + delay_ms,
+                until_ms: now + backoff.setup_delay_ms(),
                 backoff,
             });
         }
@@ -67,11 +63,11 @@ pub(super) fn apply(pod_state: &mut PodState, step: Step, result: Result<(), Ste
                 .map(|b| b.backoff)
                 .unwrap_or_default();
             let next_backoff = if is_local_error {
-                Backoff::initial(now)
+                BackoffState::initial(now)
             } else {
                 previous.advance(now, 0)
             };
-            let until_ms = now + next_backoff.delay_ms;
+            let until_ms = now + next_backoff.delay_ms();
             pod_state.blocked.insert(
                 name,
                 Blocked {

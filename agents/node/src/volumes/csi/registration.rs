@@ -10,6 +10,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_client::api::Client;
 use kontiki_client::csi::with_rpc_timeout;
@@ -28,7 +29,8 @@ use crate::volumes::context::VolumeContext;
 
 /// Interval between scans of the registration directory.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Each delay includes the wait for the next scan.
+const RETRY_BACKOFF: Backoff = Backoff::new(SCAN_INTERVAL, Duration::from_secs(31));
 /// The plugin type that a CSI driver reports at registration.
 const CSI_PLUGIN_TYPE: &str = "CSIPlugin";
 
@@ -106,20 +108,19 @@ type RegisteredSockets = BTreeMap<(PathBuf, SocketId), Plugin>;
 /// the plugin may not have been ready yet.
 struct Retry {
     failed_at: MonoTime,
-    delay: Duration,
+    earlier_failures: u32,
 }
 
 impl Retry {
     fn after(previous: Option<&Self>, failed_at: MonoTime) -> Self {
-        let delay = previous.map_or(Duration::ZERO, |retry| retry.delay * 2 + SCAN_INTERVAL);
         Self {
             failed_at,
-            delay: delay.min(MAX_RETRY_DELAY),
+            earlier_failures: previous.map_or(0, |retry| retry.earlier_failures.saturating_add(1)),
         }
     }
 
     fn is_due(&self, now: MonoTime) -> bool {
-        now.since(self.failed_at) >= self.delay
+        now.since(self.failed_at) + SCAN_INTERVAL >= RETRY_BACKOFF.delay(self.earlier_failures)
     }
 }
 

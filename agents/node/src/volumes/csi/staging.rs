@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod};
+use kontiki_base::backoff::Backoff;
 use kontiki_client::api::{Client, Scope};
 use kontiki_client::csi::with_rpc_timeout;
 use kontiki_model::{Kind, meta};
@@ -24,7 +25,7 @@ use crate::host::{blocking, checkpoint};
 use crate::volumes::context::VolumeContext;
 
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF: Backoff = Backoff::new(SCAN_INTERVAL, Duration::from_secs(30));
 
 /// Records a volume as staged, unless it has a valid record. Returns whether the record is new.
 pub(super) async fn record(staged: &StagedVolume, root_dir: &RootDir) -> io::Result<bool> {
@@ -143,15 +144,14 @@ async fn unused_volumes(root_dir: &RootDir) -> io::Result<Vec<StagedVolume>> {
 }
 
 async fn unstage_with_retries(staged: StagedVolume, ctx: &VolumeContext<'_>) -> StagedVolume {
-    let mut delay = SCAN_INTERVAL;
+    let mut backoff = RETRY_BACKOFF;
     while let Err(error) = unstage_if_unused(&staged, ctx.root_dir).await {
         let StagedVolume { driver, volume, .. } = &staged;
         let message = format!("cannot unstage volume {volume} of driver {driver}: {error:#}");
         tracing::warn!("{message}; retrying");
         ctx.events
             .warn_node(ctx.node_name, "FailedUnmountDevice", &message);
-        ctx.env.sleep(delay).await;
-        delay = MAX_RETRY_DELAY.min(delay * 2);
+        ctx.env.sleep(backoff.next_delay()).await;
     }
     staged
 }

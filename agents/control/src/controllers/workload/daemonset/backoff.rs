@@ -4,7 +4,10 @@
 //! Each pod has an annotation with the number of consecutive terminations before it, so the backoff
 //! survives a controller restart.
 
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::Pod;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::WallMs;
 
 use crate::meta;
@@ -12,11 +15,10 @@ use crate::meta;
 /// Pod annotation with the number of consecutive pods that terminated on the node before this one.
 pub(super) const TERMINATIONS_ANNOTATION: &str = "kontiki.dev/ended-before";
 
-const INITIAL_BACKOFF_MS: i64 = 1_000;
-const MAX_BACKOFF_MS: i64 = 900_000;
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(15));
 /// If a pod ran for longer than this before it terminated, the count of consecutive terminations is
 /// reset.
-const BACKOFF_RESET_PERIOD_MS: i64 = 2 * MAX_BACKOFF_MS;
+const BACKOFF_RESET_PERIOD_MS: i64 = 30 * 60_000;
 
 fn previous_terminations(pod: &Pod) -> u32 {
     meta::annotation(&pod.metadata, TERMINATIONS_ANNOTATION)
@@ -37,7 +39,7 @@ pub(super) fn remaining_ms(pod: &Pod, now: WallMs) -> u64 {
     let Some(doublings) = previous_terminations(pod).checked_sub(1) else {
         return 0;
     };
-    let backoff_ms = (INITIAL_BACKOFF_MS << doublings.min(10)).min(MAX_BACKOFF_MS);
+    let backoff_ms = i64::try_from(BACKOFF.delay(doublings).as_millis()).unwrap_or(i64::MAX);
     u64::try_from(created_at(pod).saturating_add(backoff_ms) - now.0).unwrap_or(0)
 }
 

@@ -4,19 +4,16 @@
 //! The backoff is calculated from the pods, so it survives a controller restart, except for the
 //! part that deleted pods have added.
 
+use std::time::Duration;
+
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::WallMs;
 
 use super::context::JobContext;
-use crate::cluster_state::job_pods::MAX_FAILURES;
 use crate::controllers::input::Input;
 use crate::meta;
 
-const INITIAL_BACKOFF_MS: i64 = 10_000;
-const MAX_BACKOFF_MS: i64 = 600_000;
-const _: () = assert!(
-    INITIAL_BACKOFF_MS << (MAX_FAILURES - 1) >= MAX_BACKOFF_MS,
-    "MAX_FAILURES is too low for the backoff to reach its maximum"
-);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_mins(10));
 
 /// Returns the time until a pod may be created, given the number of consecutive failures and the
 /// time of the last one.
@@ -24,9 +21,8 @@ pub(super) fn remaining_ms(failures: usize, last_failure_ms: i64, now: WallMs) -
     let Some(doublings) = failures.checked_sub(1) else {
         return 0;
     };
-    let backoff_ms = INITIAL_BACKOFF_MS
-        .saturating_mul(1 << doublings.min(10))
-        .min(MAX_BACKOFF_MS);
+    let delay = BACKOFF.delay(u32::try_from(doublings).unwrap_or(u32::MAX));
+    let backoff_ms = i64::try_from(delay.as_millis()).unwrap_or(i64::MAX);
     u64::try_from(last_failure_ms.saturating_add(backoff_ms) - now.0).unwrap_or(0)
 }
 
@@ -48,6 +44,7 @@ pub(super) fn remaining_ms_for_job(ctx: &JobContext<'_>, input: &Input<'_>) -> u
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster_state::job_pods::MAX_FAILURES;
 
     #[test]
     fn backoff_doubles_up_to_maximum() {
@@ -55,6 +52,10 @@ mod tests {
             .map(|failures| remaining_ms(failures, 1_000, WallMs(1_000)) / 1_000)
             .collect();
         assert_eq!(backoffs, [0, 10, 20, 40, 80, 160, 320, 600, 600]);
+        assert_eq!(
+            backoffs[MAX_FAILURES], 600,
+            "too few failures are remembered"
+        );
         assert_eq!(
             (
                 remaining_ms(1, 1_000, WallMs(4_000)),

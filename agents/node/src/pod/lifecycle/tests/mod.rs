@@ -14,7 +14,7 @@ mod termination;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 use serde_json::{Value, json};
 
-use super::backoff::{Backoff, INITIAL_BACKOFF_MS};
+use super::backoff::BackoffState;
 use super::decide::{advance_crash_backoff, decide, due_probes, is_in_backoff};
 use super::outcome::{Outcome, pod_outcome};
 use super::pod_state::{ActuatedResources, Blocked, EVICTED, Op, PodFailure, PodState, Purge};
@@ -29,6 +29,7 @@ use crate::runtime::observed::{ObservedContainer, ObservedPod, ObservedSandbox, 
 /// Containers as (name, attempt, state).
 type ContainerRows<'a> = &'a [(&'a str, u32, ObservedState)];
 
+const INITIAL_BACKOFF_MS: i64 = 10_000;
 const NOW: i64 = 1_000_000_000;
 
 fn pod_with(spec: Value) -> Pod {

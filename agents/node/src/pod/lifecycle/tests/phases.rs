@@ -281,7 +281,7 @@ fn restart_all_rule_removes_every_container_and_starts_over() {
     };
     assert_eq!(steps(&pod, &observed, &ready_state()), [removal]);
     let looping = PodState {
-        crash_backoffs: [("a".to_owned(), Backoff::initial(NOW))].into(),
+        crash_backoffs: [("a".to_owned(), BackoffState::initial(NOW))].into(),
         ..ready_state()
     };
     assert_eq!(

@@ -44,8 +44,8 @@ fn status_reflects_pending_running_and_crashing_containers() {
     let mut pod_state = ready_state();
     pod_state.crash_backoffs.insert(
         "a".into(),
-        Backoff {
-            delay_ms: 20_000,
+        BackoffState {
+            failures: 2,
             last_update_ms: NOW,
         },
     );
@@ -86,7 +86,7 @@ fn status_reflects_pending_running_and_crashing_containers() {
         message: String::new(),
         image: String::new(),
         until_ms: NOW,
-        backoff: Backoff::default(),
+        backoff: BackoffState::default(),
     };
     pod_state.blocked.insert("a".into(), cannot_start);
     assert_eq!(
@@ -104,7 +104,7 @@ fn status_reflects_pending_running_and_crashing_containers() {
         message: "no".into(),
         image: "x".into(),
         until_ms: NOW + 9,
-        backoff: Backoff::default(),
+        backoff: BackoffState::default(),
     };
     pod_state.blocked.insert("a".into(), blocked);
     assert_eq!(

@@ -58,7 +58,7 @@ fn crash_backoff_grows_with_each_restart() {
         NOW + INITIAL_BACKOFF_MS,
     );
     assert_eq!(
-        pod_state.crash_backoffs["a"].delay_ms,
+        pod_state.crash_backoffs["a"].delay_ms(),
         2 * INITIAL_BACKOFF_MS
     );
     let mut new_image_pod = pod.clone();
@@ -70,7 +70,8 @@ fn crash_backoff_grows_with_each_restart() {
         NOW + INITIAL_BACKOFF_MS,
     );
     assert_eq!(
-        pod_state.crash_backoffs["a"].delay_ms, 0,
+        pod_state.crash_backoffs["a"].delay_ms(),
+        0,
         "a new image resets the backoff"
     );
     // An agent that has lost the backoff state uses the initial delay, not zero.
@@ -237,13 +238,13 @@ fn time_in_backoff_does_not_count_towards_its_reset() {
     let pod = pod("Always");
     let observed = observe(&pod, &[("a", 9, exited(1))]);
     let mut pod_state = ready_state();
-    let backoff = Backoff {
-        delay_ms: 300_000,
+    let backoff = BackoffState {
+        failures: 6,
         last_update_ms: NOW - 400_000,
     };
     pod_state.crash_backoffs.insert("a".into(), backoff);
     advance_crash_backoff(&mut pod_state, &pod, observed.latest("a"), NOW + 300_000);
-    assert_eq!(pod_state.crash_backoffs["a"].delay_ms, 300_000);
+    assert_eq!(pod_state.crash_backoffs["a"].delay_ms(), 300_000);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use futures::channel::mpsc;
 use k8s_openapi::jiff::Timestamp;
+use kontiki_base::backoff::Backoff;
 use kontiki_client::feed::{self, Decoder};
 use kontiki_control::Kind;
 use kontiki_control::feed::topic::{TopicChange, parse_bucket_topic};
@@ -45,7 +46,7 @@ pub(super) async fn run(node: &SimulatedNode, pods_only: bool) -> Result<()> {
         pods_checksum: 0,
         connections: BTreeMap::new(),
     };
-    let mut backoff = Backoff::new();
+    let mut reconnect = Reconnect::new();
     for server in node.number as usize.. {
         let Err(error) = agent.connect(server).await;
         let status = error.downcast_ref::<tonic::Status>();
@@ -59,25 +60,23 @@ pub(super) async fn run(node: &SimulatedNode, pods_only: bool) -> Result<()> {
         for report in std::mem::take(&mut agent.in_flight) {
             agent.pods.retry(report);
         }
-        backoff.wait(node, &error).await;
+        reconnect.wait(node, &error).await;
     }
     Ok(())
 }
 
 /// The pauses of a real agent between its attempts to connect.
-struct Backoff {
-    pause: Duration,
+struct Reconnect {
+    backoff: Backoff,
     attempt_began: Instant,
 }
 
-impl Backoff {
-    const MIN: Duration = Duration::from_millis(100);
-    const MAX: Duration = Duration::from_secs(2);
+impl Reconnect {
     const RESET_AFTER: Duration = Duration::from_secs(10);
 
     fn new() -> Self {
         Self {
-            pause: Self::MIN,
+            backoff: Backoff::new(Duration::from_millis(100), Duration::from_secs(2)),
             attempt_began: Instant::now(),
         }
     }
@@ -85,10 +84,10 @@ impl Backoff {
     async fn wait(&mut self, node: &SimulatedNode, error: &anyhow::Error) {
         node.tracker.record_disconnect(error);
         if self.attempt_began.elapsed() > Self::RESET_AFTER {
-            self.pause = Self::MIN;
+            self.backoff.reset();
         }
-        tokio::time::sleep(self.pause / 2 + node.offset_in(self.pause / 2)).await;
-        self.pause = (self.pause * 2).min(Self::MAX);
+        let half = self.backoff.next_delay() / 2;
+        tokio::time::sleep(half + node.offset_in(half)).await;
         self.attempt_began = Instant::now();
     }
 }
@@ -184,10 +183,10 @@ impl Agent<'_> {
         let follows_feed = !self.pods_only;
         // As in a real agent, a failure of the feed does not end the session.
         let feed = async {
-            let mut backoff = Backoff::new();
+            let mut reconnect = Reconnect::new();
             loop {
                 let Err(error) = follow_feed(node, client.clone(), metadata.clone()).await;
-                backoff.wait(node, &error).await;
+                reconnect.wait(node, &error).await;
             }
         };
         tokio::select! {
