@@ -49,6 +49,7 @@ mod pages;
 mod pod_certificates;
 mod recovery;
 mod registries;
+mod released_data;
 mod removal;
 mod retried_creates;
 mod sdk;

@@ -75,6 +75,15 @@ impl Cluster {
         cluster
     }
 
+    /// Returns the cluster whose data directory is `dir`, for [`Self::up`] to start.
+    pub fn stopped(dir: tempfile::TempDir) -> Self {
+        take_turn();
+        Self {
+            dir,
+            binary: kontiki_binary(),
+        }
+    }
+
     /// Starts the cluster again on its existing data.
     ///
     /// # Panics
