@@ -1,6 +1,7 @@
 //! The agent as a whole: it starts all components and runs them until shutdown.
 //!
 //! - `start`: builds the components and spawns their tasks
+//! - `migrations`: brings the state that earlier releases have left into today's form
 //! - `housekeeping`: periodic maintenance of logs, volumes, devices and orphaned pods
 //! - `refused`: keeps pods stopped while another machine runs this node, or after its removal
 //! - `error`: startup errors
@@ -9,6 +10,7 @@
 mod device_tests;
 mod error;
 mod housekeeping;
+mod migrations;
 pub(crate) mod refused;
 pub(crate) mod start;
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::error::NodeError;
-use super::housekeeping;
+use super::{housekeeping, migrations};
 use crate::api::events::NodeEventRecorder;
 use crate::api::feed_cache::FeedCache;
 use crate::api::feed_client::FeedClient;
@@ -199,7 +199,7 @@ fn spawn_kubelet_api(
     Ok(tasks)
 }
 
-/// Creates the agent's directories and detects the host's properties.
+/// Creates the agent's directories, migrates their contents, and detects the host's properties.
 pub(crate) async fn prepare_host(
     config: &NodeConfig,
     client: &Client,
@@ -207,13 +207,14 @@ pub(crate) async fn prepare_host(
 ) -> Result<(MachineInfo, Arc<NodeContext>), NodeError> {
     let simulated = config.runtime.is_simulated();
     let root_dir = config.root_dir();
-    let context = format!("cannot create the directories in {}", root_dir.display());
+    let context = format!("cannot prepare the directories in {}", root_dir.display());
     let config = config.clone();
     let client = client.clone();
     let feed = Arc::clone(feed);
     let prepare = move || {
         if !simulated {
             permissions::prepare_dirs(&root_dir)?;
+            migrations::run(&root_dir)?;
         }
         let machine = MachineInfo::detect(&config);
         let ctx = Arc::new(build_context(&config, &client, feed, &machine));

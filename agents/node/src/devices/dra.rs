@@ -60,7 +60,7 @@ struct PreparedDevice {
     requests: Vec<String>,
     /// The CDI device IDs for the runtime.
     names: Vec<String>,
-    /// Earlier versions of the agent did not record the names of the pool and the device.
+    /// 0.2.0 did not record the names of the pool and the device, and the disk does not tell them.
     #[serde(default)]
     pool: String,
     #[serde(default)]

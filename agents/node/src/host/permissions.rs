@@ -14,16 +14,6 @@ const OWNER: u32 = 0o700;
 /// The kubelet's mode, with which plugins in the group root can use their sockets.
 const OWNER_AND_GROUP: u32 = 0o750;
 
-/// What earlier versions have left open in the data directory: volumes, logs, and checkpoints, which
-/// can have hashes of credentials and the parameters of volumes.
-const PRIVATE_DATA: [&str; 5] = [
-    "volumes",
-    "logs",
-    "drivers",
-    "device-drivers",
-    "image-pulls.json",
-];
-
 /// Removes the permissions outside `allowed` from a path, if it exists.
 fn restrict(path: &Path, allowed: u32) -> io::Result<()> {
     let mode = match std::fs::metadata(path) {
@@ -38,18 +28,20 @@ fn restrict(path: &Path, allowed: u32) -> io::Result<()> {
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
+/// Leaves a path, if it exists, accessible only to the agent's user.
+pub(crate) fn make_private(path: &Path) -> io::Result<()> {
+    restrict(path, OWNER)
+}
+
 /// Creates a directory that only the agent's user can enter, or makes it so.
 pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
-    restrict(dir, OWNER)
+    make_private(dir)
 }
 
 /// Creates the directories of pods and plugins, and closes those that exist.
 pub(crate) fn prepare_dirs(root_dir: &RootDir) -> io::Result<()> {
     std::fs::create_dir_all(root_dir.data_dir())?;
-    for name in PRIVATE_DATA {
-        restrict(&root_dir.data_dir().join(name), OWNER)?;
-    }
     // CSI volumes are staged in `plugins`, and the sockets of their drivers are there.
     for name in PLUGIN_DIRS {
         std::fs::create_dir_all(root_dir.join(name))?;

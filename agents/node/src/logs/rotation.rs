@@ -90,8 +90,8 @@ pub(crate) async fn link_started_container(log_dir: &Path, log: ContainerLog) {
 }
 
 async fn rotate_if_needed(ctx: &LogContext<'_>, log: &ContainerLog) -> io::Result<()> {
-    // A container that an earlier version of the agent started still writes to the old log
-    // directory.
+    // A container that 0.1.0 started logs to the data directory. The runtime keeps that
+    // path until the container restarts, so the log cannot be moved.
     for log_dir in [ctx.log_dir.to_owned(), ctx.data_dir.join("logs")] {
         let path = log.path(&log_dir);
         match tokio::fs::metadata(&path).await {

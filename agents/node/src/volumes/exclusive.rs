@@ -56,7 +56,8 @@ fn marker_name(pv: &PersistentVolume) -> String {
     format!("{}.exclusive", meta::uid(&pv.metadata).0)
 }
 
-/// Returns whether a pod has reserved or mounted the PV. Earlier versions wrote no marker.
+/// Returns whether a pod has reserved or mounted the PV. A pod has no marker if the PV had another
+/// access mode then, or if a release up to 0.3.0 mounted it.
 fn has_volume(links_dir: &Path, pv: &PersistentVolume) -> io::Result<bool> {
     for path in checkpoint::list(links_dir)? {
         if path.ends_with(marker_name(pv)) || is_link_to(&path, pv)? {

@@ -15,8 +15,8 @@ use crate::host::{blocking, checkpoint};
 /// Volume names contain no dots, so no link has this extension.
 const INFO_EXTENSION: &str = "json";
 
-/// The properties of the PersistentVolume that the agent needs again later. Earlier versions of the
-/// agent did not write this file.
+/// The properties of the PersistentVolume that the agent needs again later. Releases up to 0.2.0
+/// did not write this file, and only the pod's spec could complete it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct LinkInfo {

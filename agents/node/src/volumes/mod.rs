@@ -56,7 +56,7 @@ mod trust_bundle;
 
 pub use background::run_background_tasks;
 pub use context::VolumeContext;
-pub(crate) use csi::Driver;
+pub(crate) use csi::{Driver, add_missing_boot_ids};
 pub use local::local_volumes_dir;
 pub(crate) use mounts::add_pv_groups;
 pub use mounts::{build_devices, build_mounts, release_sub_path_mounts};

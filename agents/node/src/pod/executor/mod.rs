@@ -635,7 +635,7 @@ impl NodeContext {
         volumes::remove(&self.root_dir, work.uid())
             .await
             .map_err(|e| cleanup_error(&e))?;
-        // Earlier versions of the agent kept logs in the second directory.
+        // The second directory has the logs of containers that 0.1.0 started.
         for log_dir in [self.log_dir.clone(), self.data_dir.join("logs")] {
             match tokio::fs::remove_dir_all(logs::log_directory(&log_dir, &work.pod)).await {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => {

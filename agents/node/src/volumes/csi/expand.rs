@@ -255,8 +255,7 @@ impl MountedVolume<'_> {
     async fn get_pvc(&self) -> Option<PersistentVolumeClaim> {
         let (namespace, name) = self.record.grows.as_ref()?;
         // A driver refuses to expand a volume that a reboot has unmounted, and that error is final.
-        let boot_id = &self.record.boot_id;
-        if boot_id.is_some() && *boot_id != in_use::current_boot_id().await {
+        if self.record.boot_id != in_use::current_boot_id() {
             return None;
         }
         let key = ObjectKey::new(namespace, name);

@@ -40,8 +40,8 @@ pub(super) async fn lock_volume(volume_handle: &str) -> OwnedMutexGuard<()> {
     VOLUME_LOCKS.lock(volume_handle.as_ref()).await
 }
 
-pub(super) async fn current_boot_id() -> Option<String> {
-    let id = tokio::fs::read_to_string("/proc/sys/kernel/random/boot_id").await;
+pub(super) fn current_boot_id() -> Option<String> {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
     Some(id.ok()?.trim().to_owned())
 }
 
@@ -60,7 +60,7 @@ pub(super) struct VolumeRecord {
     pub(super) waiting: bool,
     /// The namespace and name of the PVC, once the volume is mounted for writing.
     pub(super) grows: Option<(String, String)>,
-    /// The boot in which `grows` was set. Earlier versions did not record it.
+    /// The boot in which `grows` was set.
     pub(super) boot_id: Option<String>,
     /// Whether the driver sets `requiresRepublish`, so that the volume is republished periodically
     /// to refresh its contents.
@@ -81,8 +81,8 @@ pub(super) struct StagedVolume {
     /// The volume handle.
     pub(super) volume: String,
     pub(super) path: PathBuf,
-    /// The UID of the VolumeAttachment under which the volume was staged. Earlier versions did not
-    /// record it.
+    /// The UID of the VolumeAttachment under which the volume was staged. Releases up to 0.4.0
+    /// did not record it, and the disk does not tell.
     #[serde(default)]
     pub(super) attachment_uid: Option<String>,
 }
@@ -176,6 +176,27 @@ pub(super) fn pod_records(pod_dir: &Path) -> io::Result<Vec<ReadRecord>> {
     };
     let dirs = checkpoint::list(&pod_dir.join(CSI_VOLUMES_DIR))?;
     Ok(dirs.into_iter().filter_map(read).collect())
+}
+
+/// Records the current boot for each volume that may be expanded and has no boot ID. Unreadable
+/// records are left to their pods. Blocks on file I/O.
+pub(crate) fn add_missing_boot_ids(root_dir: &RootDir) -> io::Result<()> {
+    for pod_dir in checkpoint::list(&root_dir.join("pods"))? {
+        for (dir, mut record) in pod_records(&pod_dir).into_iter().flatten().flatten() {
+            if record.grows.is_some() && record.boot_id.is_none() {
+                record.boot_id = current_boot_id();
+                // The agent must start on a full disk, so that it can free space.
+                if let Err(error) = checkpoint::write(&dir.join(RECORD_FILE), &record) {
+                    tracing::warn!(
+                        %error,
+                        "cannot update the record of a CSI volume; it is not expanded until the \
+                         agent or the pod starts again"
+                    );
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns the CSI volumes of all pods. Callers that only add to the node's volumes skip unreadable

@@ -29,6 +29,7 @@ mod usage;
 
 pub(super) use background::run_csi_tasks;
 pub(crate) use driver::Driver;
+pub(crate) use in_use::add_missing_boot_ids;
 pub(super) use in_use::{is_target_of, mount_dirs, suspend_expansion};
 pub(super) use limits::AttachLimitExceeded;
 pub(super) use paths::is_target_path;

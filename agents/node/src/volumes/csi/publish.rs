@@ -319,7 +319,7 @@ pub(in crate::volumes) async fn publish(
     publish_and_record(&driver, request, &mut record, &record_file).await?;
     if let Some(claim) = claim.filter(|_| writable) {
         record.grows = Some((claim.namespace, claim.name));
-        record.boot_id = in_use::current_boot_id().await;
+        record.boot_id = in_use::current_boot_id();
         checkpoint::save(&record_file, &record).await?;
         drop(guard);
         Box::pin(expand::expand_before_start(
@@ -565,7 +565,7 @@ async fn tear_down(root_dir: &RootDir, entry: in_use::ReadRecord) -> io::Result<
     let _guard = in_use::lock_volume(&record.volume).await;
     if !record.waiting {
         unpublish_one(root_dir, &volume_dir, &record).await?;
-        // Earlier versions staged volumes without recording that.
+        // The record of the staged volume may be corrupt, and 0.2.0 and 0.3.0 wrote none.
         if let Some(staged) = record.staged_volume() {
             staging::record(&staged, root_dir).await?;
         }

@@ -43,7 +43,7 @@ async fn readable_volumes(root_dir: &RootDir) -> io::Result<Vec<StagedVolume>> {
 }
 
 /// Returns the staging path of a raw block volume. CSI allows only one for each volume, so a path
-/// that an earlier version or another PV has chosen stays. The caller holds the volume's lock.
+/// that another PV, or a release up to 0.3.0, has chosen stays. The caller holds the volume's lock.
 pub(super) async fn choose_block_path(
     root_dir: &RootDir,
     pv_name: &str,

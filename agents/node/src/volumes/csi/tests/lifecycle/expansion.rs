@@ -45,6 +45,25 @@ async fn expansion_waits_until_the_volume_is_mounted_again_after_a_reboot() {
 }
 
 #[tokio::test]
+async fn volume_that_0_3_0_has_mounted_is_expanded() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    let file = f.root_dir.join(VOLUME_DIR).join("vol_data.json");
+    let mut record: serde_json::Map<_, _> = checkpoint::read(&file).unwrap().unwrap();
+    let old_keys = [
+        "driver", "volume", "staging", "inline", "waiting", "grows", "again",
+    ];
+    record.retain(|key, _| old_keys.contains(&key.as_str()));
+    checkpoint::write(&file, &record).unwrap();
+    let corrupt = "pods/q/volumes/kubernetes.io~csi/pv/vol_data.json";
+    checkpoint::write(&f.root_dir.join(corrupt), &"corrupt").unwrap();
+    crate::volumes::add_missing_boot_ids(&f.root_dir).unwrap();
+    f.expand_in_controller("2");
+    expand_from_record(&f).await;
+    assert_eq!(f.calls("expand"), 1);
+}
+
+#[tokio::test]
 async fn expansion_waits_until_a_refused_agent_has_mounted_the_volume_again() {
     let f = Fixture::new().await;
     f.prepare(&pod("p")).await.unwrap();
