@@ -12,7 +12,8 @@ pub const RFC3339_RANGE: std::ops::RangeInclusive<i64> = -62_167_219_200..=253_4
 fn parse_nanos(text: &str) -> Option<i128> {
     match text.parse::<Timestamp>() {
         Ok(t) => Some(t.as_nanosecond()),
-        // Earlier versions stored a time before the year 0 in this form.
+        // Releases up to 0.3.0 stored a time before the year 0 in this form. It is not migrated,
+        // because it can be in any object, and in a pod template a change would start a rollout.
         Err(_) if text.starts_with("-001-12-3") => {
             Some(i128::from(*RFC3339_RANGE.start()) * NANOS_PER_SECOND)
         }

@@ -23,7 +23,7 @@
 //! - `aggregated_objects`: deletes their objects in terminating namespaces.
 //! - `autoregister`: the local APIServices of built-in groups and CRDs.
 //! - `identity_lease`: the Lease by which clients count the servers.
-//! - `cleanup`: trims caches and attaches missing leases.
+//! - `cleanup`: trims caches, and runs the migrations that write to the store.
 
 pub(crate) mod admission_config;
 pub(crate) mod aggregated_objects;

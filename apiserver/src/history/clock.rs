@@ -46,7 +46,7 @@ impl State {
     /// `elapsed_ms`, the latest possible time.
     pub(super) fn corrected(&self, time_ms: i64, elapsed_ms: i64) -> i64 {
         let latest_ms = self.stored_at_ms - (self.elapsed_ms - elapsed_ms);
-        // An earlier version has stored the state if it has no stamp.
+        // A state of 0.3.0 has no stamp until a leader stores it again, which only the recorder may.
         if self.elapsed_ms != 0 && time_ms > latest_ms + MAX_SKEW_MS {
             latest_ms
         } else {

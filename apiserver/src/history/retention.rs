@@ -67,8 +67,8 @@ impl Inventory {
         batches.map(|batch| batch.elapsed_ms).max().unwrap_or(0)
     }
 
-    /// Gives each batch that an earlier version stored the stamp of the next newer one, or
-    /// `elapsed_ms` if there is none.
+    /// Gives each batch of 0.3.0 the stamp of the next newer one, or `elapsed_ms` if there is none.
+    /// Such batches expire like the others, so they are not rewritten.
     pub(super) fn fill_in_stamps(&mut self, elapsed_ms: i64) {
         for batches in &mut self.batches {
             let mut newer_ms = elapsed_ms;

@@ -17,6 +17,7 @@ use super::transcribe::Transcriber;
 use crate::error::Result;
 use crate::memory::{Demand, Reservation};
 use crate::storage::cache::key_after;
+use crate::storage::migrations;
 use crate::storage::store::CACHE_SYNC_TIMEOUT;
 
 const INDEX_PAGE_BATCHES: usize = 256;
@@ -288,15 +289,20 @@ impl<'a> Scan<'a> {
         let (records, bytes) = read_records(self.kv, self.at, class, batch, segment).await?;
         self.scanned_bytes += bytes;
         let resource = Arc::new(segment.resource.clone());
+        let key_prefix = format!("{}/", resource.key_prefix);
         let mut changes = Vec::new();
         for mut record in records {
             record.time_ms = self.state.corrected(record.time_ms, self.elapsed_ms);
-            let change = Change {
+            let mut change = Change {
                 resource: resource.clone(),
                 class,
                 record,
             };
-            changes.extend(self.filter.selects(&change).then_some(change));
+            if self.filter.selects(&change) {
+                migrations::convert(key_prefix.as_bytes(), &mut change.record.before);
+                migrations::convert(key_prefix.as_bytes(), &mut change.record.after);
+                changes.push(change);
+            }
         }
         tokio::task::yield_now().await;
         Ok(changes)

@@ -83,9 +83,14 @@ impl Server {
 
     /// Creates a ConfigMap, and lets a minute pass.
     async fn create(&self, name: &str) {
+        self.put(format!("/registry/configmaps/default/{name}"), "{}")
+            .await;
+    }
+
+    async fn put(&self, key: String, value: &'static str) {
         let put = Op::Put(PutReq {
-            key: format!("/registry/configmaps/default/{name}").into(),
-            value: "{}".into(),
+            key: key.into(),
+            value: value.into(),
             ..PutReq::default()
         });
         let txn = Txn {
@@ -151,4 +156,25 @@ async fn changes_with_a_future_time_expire_across_restarts() {
     }
     let an_hour_ago = server.env.now_wall().0 - 3_600_000;
     assert!(server.changes_after(0).await.1 < an_hour_ago);
+}
+
+#[tokio::test(start_paused = true)]
+async fn objects_that_an_earlier_release_recorded_are_migrated() {
+    let server = Server::start(0).await;
+    for node in [
+        r#"{"spec":{"podCIDR":"10.0.0.0/24"}}"#,
+        r#"{"spec":{"podCIDR":"10.0.0.0/24","unschedulable":true}}"#,
+    ] {
+        server.put("/registry/minions/n".into(), node).await;
+    }
+    let filter = Filter::default();
+    let scan = Scan::open(&*server.kv, &*server.env, &filter, &|_| true).await;
+    let mut scan = scan.unwrap();
+    let mut objects = Vec::new();
+    while let Some(changes) = scan.next().await.unwrap() {
+        let records = changes.into_iter().map(|change| change.record);
+        objects.extend(records.flat_map(|record| [record.before, record.after]));
+    }
+    objects.retain(|object| str::from_utf8(object).unwrap().contains("podCIDRs"));
+    assert_eq!(objects.len(), 3);
 }

@@ -22,6 +22,9 @@ pub(crate) const HISTORY_DATA_PREFIX: &str = "/kontiki/history/data/";
 /// sorts last, so one watch covers it and the objects.
 pub(crate) const HISTORY_WRITER_KEY: &str = "/kontiki/history/writer";
 
+/// Exists once all Events are known to have a lease.
+pub(crate) const EVENT_LEASES_ATTACHED_KEY: &str = "/kontiki/migrations/event-leases";
+
 /// The key prefix of all objects.
 pub(crate) const REGISTRY_PREFIX: &str = "/registry/";
 

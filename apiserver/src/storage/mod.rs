@@ -8,6 +8,7 @@
 //! - `undecodable`: the error for stored values that are not objects.
 //! - `cache`: the watch cache.
 //! - `codec`, `scanner`, `encryption`: the stored bytes, and encryption at rest.
+//! - `migrations`: brings what earlier releases stored into today's form.
 //! - `resources`: the resource types that are served.
 //! - `versions`, `scale`: other views of a stored object.
 //! - `lease_manager`: store leases for objects that expire.
@@ -24,6 +25,7 @@ pub(crate) mod key_write;
 pub(crate) mod keys;
 mod lease_manager;
 pub(crate) mod list;
+pub(crate) mod migrations;
 pub(crate) mod resources;
 pub(crate) mod scale;
 pub(crate) mod scanner;

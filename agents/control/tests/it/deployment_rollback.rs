@@ -60,11 +60,3 @@ fn paused_deployment_is_rolled_back_when_it_resumes() {
     c.patch(Kind::Deployment, "web", json!({"spec": {"paused": false}}));
     assert_settles_at(&mut c, "v1");
 }
-
-#[test]
-fn annotation_that_an_earlier_version_ignored_replaces_no_pod() {
-    let mut c = cluster_with_rollback_to("1");
-    let status = json!({"observedGeneration": web(&c)["metadata"]["generation"]});
-    c.patch(Kind::Deployment, "web", json!({"status": status}));
-    assert_settles_at(&mut c, "v3");
-}

@@ -269,7 +269,8 @@ impl Fields<'_> {
         Ok(())
     }
 
-    /// Earlier versions stored any value in these unions. One that does not fit is left out.
+    /// Releases up to 0.3.0 stored any value in these unions. One that does not fit is left out. A
+    /// migration would have to parse every CRD's schemas at each start to find it.
     const fn is_schema_union(&self) -> bool {
         matches!(
             self.message.shape,

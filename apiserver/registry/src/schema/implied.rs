@@ -42,7 +42,7 @@ fn constant_default(schema: &str, field: &str) -> Option<Value> {
         ("ScaleIOVolumeSource" | "ScaleIOPersistentVolumeSource", "storageMode") => {
             json!("ThinProvisioned")
         }
-        // Go omits it, but earlier releases stored it, and its removal would count as a change.
+        // Go omits it, but releases up to 0.3.0 stored it. Removing it would start a rollout.
         ("ScaleIOVolumeSource" | "ScaleIOPersistentVolumeSource", "secretRef") => json!({}),
         _ => return None,
     })

@@ -21,15 +21,7 @@ pub const STRATEGY: Strategy = Strategy {
         drop_config_status(node, &Value::Null);
     },
     prepare_status: drop_config_status,
-    prepare_update: |node, old| {
-        // Earlier versions stored the two fields as they were sent.
-        if ["podCIDR", "podCIDRs"]
-            .iter()
-            .any(|field| node["spec"][field] != old["spec"][field])
-        {
-            sync_pod_cidrs(node);
-        }
-    },
+    prepare_update: |node, _| sync_pod_cidrs(node),
     validate: validate_node,
     validate_update: validate_node_update,
     validate_status: |new, old, errors| {

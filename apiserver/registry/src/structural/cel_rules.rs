@@ -222,8 +222,9 @@ impl RuleValidator<'_> {
                 let old_items = OldListItems::new(node, old_value);
                 for (index, item) in items.iter().enumerate() {
                     let old = match node["x-kubernetes-list-type"] {
-                        // A new CRD cannot use `oldSelf` here. Earlier releases allowed it and
-                        // matched elements by index, and stored rules keep that meaning.
+                        // A new CRD cannot use `oldSelf` here. Releases up to 0.2.0 allowed it and
+                        // matched elements by index. No valid rule says that, so there is nothing
+                        // to migrate a stored rule to, and it keeps that meaning.
                         Value::Null => OldValue {
                             value: old_items.items.get(index),
                             may_ratchet: false,

@@ -1,5 +1,5 @@
 //! A `Kv` wrapper that encrypts writes and decrypts reads, so that the rest of the server sees only
-//! plaintext.
+//! plaintext. It also passes what it reads through the [`migrations`].
 //!
 //! A server without keys uses it too. A value that cannot be decrypted is then an error that names
 //! the key, and is never mistaken for a deleted object.
@@ -17,6 +17,7 @@ use kontiki_base::{BoxFuture, LeaseId, Revision, Term};
 use super::keyring::Keyring;
 use super::providers::is_encrypted;
 use crate::storage::keys::CA_KEYS_KEY;
+use crate::storage::migrations;
 
 pub(crate) struct EncryptedStore {
     pub(crate) inner: Arc<dyn Kv>,
@@ -53,7 +54,9 @@ async fn decrypt_object(keyring: &Keyring, kv: &mut KeyValue) -> Result<(), KvEr
     if kv.key == CA_KEYS_KEY {
         return Ok(());
     }
-    keyring.decrypt(kv).await
+    keyring.decrypt(kv).await?;
+    migrations::convert(&kv.key, &mut kv.value);
+    Ok(())
 }
 
 impl EncryptedStore {
@@ -82,6 +85,7 @@ impl Kv for EncryptedStore {
             let mut response = self.inner.txn(txn, fence).await?;
             for kv in collect_values(&mut response) {
                 self.keyring.decrypt(kv).await?;
+                migrations::convert(&kv.key, &mut kv.value);
             }
             Ok(response)
         })
@@ -145,7 +149,7 @@ async fn decrypt_events(
     if !events
         .iter()
         .flat_map(|event| event.prev.iter().chain([&event.kv]))
-        .any(|kv| is_encrypted(&kv.key, &kv.value))
+        .any(|kv| is_encrypted(&kv.key, &kv.value) || migrations::may_convert(&kv.key, &kv.value))
     {
         return Ok(WatchMsg::Events { revision, events });
     }
@@ -162,4 +166,56 @@ async fn decrypt_events(
         revision,
         events: events.into(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::KeyRange;
+    use kontiki_mvcc::LocalKv;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn every_read_is_migrated_and_the_store_is_not_changed() {
+        const KEY: &str = "/registry/minions/n";
+        const OLD: &str = r#"{"spec":{"podCIDR":"10.0.0.0/24"}}"#;
+        const NEW: &str = r#"{"spec":{"podCIDR":"10.0.0.0/24","podCIDRs":["10.0.0.0/24"]}}"#;
+        let store = EncryptedStore {
+            inner: Arc::new(LocalKv::new()),
+            keyring: Arc::default(),
+        };
+        let watch = WatchReq {
+            range: KeyRange::single(KEY),
+            from: Revision::ZERO,
+            prev_kv: true,
+        };
+        let mut watch = store.watch(watch).await.unwrap();
+        let read = RangeReq::new(KeyRange::single(KEY));
+        let put = PutReq {
+            key: KEY.into(),
+            value: OLD.into(),
+            ..PutReq::default()
+        };
+        let txn = Txn {
+            success: vec![Op::Put(put), Op::Range(read.clone())],
+            ..Txn::default()
+        };
+        for _ in 0..2 {
+            let mut response = store.txn(txn.clone(), None).await.unwrap();
+            assert_eq!(collect_values(&mut response).pop().unwrap().value, NEW);
+        }
+        assert_eq!(store.range(read.clone()).await.unwrap().kvs[0].value, NEW);
+        assert_eq!(store.inner.range(read).await.unwrap().kvs[0].value, OLD);
+        loop {
+            if let WatchMsg::Events { events, .. } = watch.next().await.unwrap().unwrap()
+                && let Some(Event {
+                    kv,
+                    prev: Some(prev),
+                    ..
+                }) = events.last()
+            {
+                return assert_eq!([&prev.value, &kv.value], [NEW; 2]);
+            }
+        }
+    }
 }

@@ -6,7 +6,6 @@ use kontiki_tree::Value;
 
 use super::common::{self, validate_exactly_one_of, validate_named_list};
 use crate::cel::device::compile;
-use crate::defaults::cluster::{default_resource_claim, default_resource_claim_template};
 use crate::field::Errors;
 use crate::json::semantic_eq;
 use crate::validation::field_value::FieldValue;
@@ -99,23 +98,13 @@ pub(super) fn validate_claim(claim: &Value, errors: &mut Errors) {
     }
 }
 
-/// Returns a copy with today's defaults. An object that an earlier version stored may lack some,
-/// and adding them does not change an immutable field.
-fn defaulted(object: &Value, set_defaults: fn(&mut Value)) -> Value {
-    let mut object = object.clone();
-    set_defaults(&mut object);
-    object
-}
-
 pub(super) fn validate_claim_template_update(new: &Value, old: &Value, errors: &mut Errors) {
-    let [new, old] = &[new, old].map(|object| defaulted(object, default_resource_claim_template));
     FieldValue::from_field(new, "spec").check_immutable(errors, &old["spec"]);
 }
 
 /// Validates an update of a ResourceClaim. The allocation is immutable, because nodes rely on the
 /// devices staying the same while pods use the claim.
 pub(super) fn validate_claim_update(new: &Value, old: &Value, errors: &mut Errors) {
-    let [new, old] = &[new, old].map(|claim| defaulted(claim, default_resource_claim));
     FieldValue::from_field(new, "spec").check_immutable(errors, &old["spec"]);
     let status = FieldValue::from_field(new, "status");
     let old_status = &old["status"];

@@ -18,8 +18,6 @@ enum NoRollback {
     RevisionNotFound,
     #[error("that revision has the current template")]
     TemplateUnchanged,
-    #[error("the request is from before an upgrade; annotate the Deployment again")]
-    Outdated,
 }
 
 impl NoRollback {
@@ -27,7 +25,6 @@ impl NoRollback {
         match self {
             Self::RevisionNotFound => "DeploymentRollbackRevisionNotFound",
             Self::TemplateUnchanged => "DeploymentRollbackTemplateUnchanged",
-            Self::Outdated => "DeploymentRollbackOutdated",
         }
     }
 }
@@ -74,12 +71,6 @@ fn find_target<'a>(
     ctx: &DeploymentContext<'a>,
     revision: i64,
 ) -> Result<&'a Arc<ReplicaSet>, NoRollback> {
-    // A new annotation increments the generation. One that is part of the observed generation was
-    // ignored by an earlier version, and an upgrade must not replace pods.
-    let status = ctx.deployment.status.as_ref();
-    if status.and_then(|status| status.observed_generation) >= ctx.deployment.metadata.generation {
-        return Err(NoRollback::Outdated);
-    }
     let number = |rs: &Arc<ReplicaSet>| revision_number(&rs.metadata);
     if revision != 0 && ctx.new_rs.map(number) == Some(revision) {
         return Err(NoRollback::TemplateUnchanged);
