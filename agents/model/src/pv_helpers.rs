@@ -119,7 +119,8 @@ pub fn csi_source(pv: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
 }
 
 /// Returns the provisioner that applies the reclaim policy `Delete`. For a statically provisioned
-/// PV, that is its CSI driver, unless an earlier version has marked it `Failed`.
+/// PV, that is its CSI driver, unless 0.2.0 has marked it `Failed`. Migrating that phase would delete
+/// a disk that its owner has kept since.
 pub fn deleter(pv: &PersistentVolume) -> Option<&str> {
     let phase = pv
         .status

@@ -32,8 +32,9 @@ impl Machine {
         Some(Self(format!("{address}/{boot_id}")))
     }
 
-    /// Returns the machine that a stored Node is registered to. Earlier versions did not write the
-    /// annotation. The status is only the fallback, because other controllers may edit addresses.
+    /// Returns the machine that a stored Node is registered to. A Node has no annotation if a
+    /// client or a release up to 0.3.0 wrote it. The status is only the fallback, because other
+    /// controllers may edit addresses.
     pub(super) fn of_node(node: &Value) -> Option<Self> {
         let annotation = node["metadata"]["annotations"][ANNOTATION].as_str();
         let annotated = annotation.map(|text| Self(text.to_owned()));

@@ -65,8 +65,8 @@ async fn initial_network(args: &AgentArgs, api: &ApiConfig) -> Result<ClusterNet
     if let Some(saved) = network::load_saved(&args.data_dir)? {
         return Ok(saved);
     }
-    // Static pods must start without a server. So must the pods of an earlier version, which saved
-    // no settings and had only the defaults.
+    // Static pods must start without a server. So must the pods of a node that has saved no
+    // settings: its disk was full, or it ran 0.1.0 or 0.2.0, which had only the defaults.
     let has_pods = args.policy.has_static_pods(&args.data_dir)
         || args.data_dir.join(JOURNAL_FILE).exists()
         || args

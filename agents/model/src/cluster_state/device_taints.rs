@@ -22,8 +22,8 @@ use crate::store::Store;
 pub struct ClaimEviction {
     /// The earliest end of a toleration, among the taints that have a `timeAdded`.
     deadline: Option<WallMs>,
-    /// The shortest toleration in milliseconds, among the taints without a `timeAdded`. Earlier
-    /// versions of the API server did not set that field.
+    /// The shortest toleration in milliseconds, among the taints without a `timeAdded`. Releases up
+    /// to 0.3.0 did not set that field. A migration could only guess it, and might evict pods early.
     undated_toleration_ms: Option<i64>,
     /// When a tick first found an undated taint.
     undated_since: Option<WallMs>,

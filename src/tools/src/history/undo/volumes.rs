@@ -46,7 +46,7 @@ pub(super) async fn find(client: &HistoryClient, pvc: &Deleted) -> Result<Volume
 }
 
 /// Returns who applies the reclaim policy. For a statically provisioned PV, that is its CSI driver,
-/// unless an earlier version has marked it `Failed`.
+/// unless 0.2.0 has marked it `Failed`.
 fn provisioner(pv: &Value) -> &str {
     let path = ["metadata", "annotations", "pv.kubernetes.io/provisioned-by"];
     match str_at(pv, &path) {

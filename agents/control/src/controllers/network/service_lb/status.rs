@@ -100,8 +100,8 @@ pub(super) fn may_be_own(service: &Service) -> bool {
 }
 
 /// Returns whether another load balancer wrote the Service's addresses. Others also use
-/// `ipMode: Proxy`, so an address must be in the condition or, since earlier versions wrote no
-/// condition, belong to a node.
+/// `ipMode: Proxy`, so an address must be in the condition or belong to a node. 0.2.0 wrote no
+/// condition, and only this controller knows the nodes with which to add it.
 pub(super) fn is_foreign(service: &Service, node_ips: &BTreeSet<&str>) -> bool {
     let ingress = current_ingress(service);
     let is_recorded = |ip: &str| {

@@ -55,7 +55,7 @@ pub(super) fn without_hash_label(template: &PodTemplateSpec) -> PodTemplateSpec 
 /// Returns the ReplicaSet that has the Deployment's template. `replica_sets` must be sorted by
 /// creation time.
 ///
-/// Earlier versions rolled out templates that differed only in their encoding. Upstream's choice
+/// Releases up to 0.3.0 rolled out templates that differed only in their encoding. Upstream's choice
 /// of the oldest match would roll those back, so the one in use comes first.
 pub(crate) fn find_new_replica_set<'a>(
     deployment: &Deployment,
