@@ -210,32 +210,6 @@ mod tests {
     }
 
     #[test]
-    fn install_saves_durations_as_earlier_versions_read_them() {
-        let cases = [
-            ("election-timeout", "1.5s", "1500"),
-            ("heartbeat-interval", "50", "50"),
-            ("shutdown-delay", "1m", "60"),
-            ("audit-log-maxage", "48h", "2"),
-            ("backup-every", "1h30m", "90m"),
-            ("certificate-lifetime", "1d12h", "36h"),
-            ("history-retention", "0", "0s"),
-            ("node-monitor-grace-period", "7000000000", "7s"),
-        ];
-        let flags = cases
-            .map(|(name, typed, _)| format!("--{name}={typed}"))
-            .join(" ");
-        let line =
-            format!("kontiki server install --audit-policy-file=a --audit-log-path=b {flags}");
-        let cli = Cli::try_parse_from(line.split(' ')).unwrap();
-        let Command::Server(RunOrInstall::Install(_, settings)) = cli.command else {
-            panic!("expected the install command")
-        };
-        for (name, _, saved) in cases {
-            assert_eq!(settings[name].as_str(), Some(saved), "{name}");
-        }
-    }
-
-    #[test]
     fn backup_settings_follow_defaults_home_directory_and_switch() {
         let backups = |yaml: &str| {
             let cli = parse_server(&format!("  name: a\n{yaml}"), &[]).unwrap();

@@ -4,14 +4,12 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::error::{ContextKind, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 use kontiki_cluster::config::file::Settings;
-use kontiki_machinery::duration_flags::{parse_days, parse_duration, parse_millis, parse_secs};
 use yaml_serde::Value;
 
 /// Returns the flags of `command` that can be used as settings, with their long names.
@@ -117,48 +115,6 @@ pub(crate) fn setting_to_args(
     }
 }
 
-/// Rewrites a duration as 0.3.0 accepts it, which must still read the file after a rollback.
-/// Returns `None` for other values.
-fn portable_duration(flag: &Arg, text: &str, matches: &ArgMatches) -> Option<String> {
-    Some(match flag.get_long()? {
-        "heartbeat-interval" | "election-timeout" => parse_millis(text).ok()?.to_string(),
-        "auth-token-ttl" | "shutdown-delay" | "eviction-max-pod-grace-period" => {
-            parse_secs::<u64>(text).ok()?.to_string()
-        }
-        "audit-log-maxage" => parse_days(text).ok()?.to_string(),
-        "eviction-soft-grace-period" => {
-            let rewrite = |item: &str| {
-                let (signal, period) = item.split_once('=')?;
-                Some(format!(
-                    "{signal}={}",
-                    in_one_unit(parse_duration(period).ok()?)
-                ))
-            };
-            text.split(',')
-                .map(rewrite)
-                .collect::<Option<Vec<_>>>()?
-                .join(",")
-        }
-        _ if flag.get_value_names()?.first()?.as_str() == "DURATION" => {
-            // Only the flag's own parser knows whether a bare number is in nanoseconds.
-            match matches.try_get_one::<Duration>(flag.get_id().as_str()) {
-                Ok(parsed) => in_one_unit(*parsed?),
-                Err(_) => in_one_unit(parse_duration(text).ok()?),
-            }
-        }
-        _ => return None,
-    })
-}
-
-fn in_one_unit(duration: Duration) -> String {
-    match duration.as_secs() {
-        _ if duration.subsec_nanos() > 0 => format!("{duration:?}"),
-        seconds @ 1.. if seconds.is_multiple_of(3_600) => format!("{}h", seconds / 3_600),
-        seconds @ 1.. if seconds.is_multiple_of(60) => format!("{}m", seconds / 60),
-        seconds => format!("{seconds}s"),
-    }
-}
-
 /// Returns, as settings, the flags of `command` and the global flags that were given on the command
 /// line.
 pub(crate) fn settings_from_matches(
@@ -177,10 +133,8 @@ pub(crate) fn settings_from_matches(
             continue;
         }
         let raw = |value: &OsStr| {
-            value.to_str().map(|raw| {
-                let duration = portable_duration(flag, raw, matches);
-                Value::from(duration.unwrap_or_else(|| resolve_path(flag, raw, &dir)))
-            })
+            let text = value.to_str()?;
+            Some(Value::from(resolve_path(flag, text, &dir)))
         };
         let values: Option<Vec<Value>> =
             matches.get_raw(id).into_iter().flatten().map(raw).collect();
@@ -191,9 +145,8 @@ pub(crate) fn settings_from_matches(
             )
         })?;
         let value = match flag.get_action() {
-            // `node-ip` was a single value in 0.2.0, which must still read the file after a rollback.
-            ArgAction::Append if name != "node-ip" || values.len() > 1 => values.into(),
-            ArgAction::Append | ArgAction::Set => values.pop().unwrap_or_default(),
+            ArgAction::Append => values.into(),
+            ArgAction::Set => values.pop().unwrap_or_default(),
             _ => true.into(),
         };
         settings.insert(name.into(), value);

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kontiki_base::problem::Cause;
 use kontiki_client::kube::StatusError;
-use kontiki_cluster::cli::{OutputArgs, format_table, json_alias, print_json};
+use kontiki_cluster::cli::{OutputArgs, format_table, print_json};
 use kontiki_control::plural::counted;
 use kontiki_server::memory::MEMORY_CONSUMERS;
 use kontiki_server::status::report;
@@ -16,7 +16,6 @@ use super::cluster::ClusterArgs;
 
 /// Arguments of `kontiki status`.
 #[derive(Debug, Args)]
-#[command(arg = json_alias())]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     cluster: ClusterArgs,

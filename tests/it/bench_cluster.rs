@@ -27,7 +27,7 @@ fn bench(args: &str) -> Command {
 
 #[test]
 fn every_phase_finishes_and_nodes_receive_their_feed() {
-    let args = "--start --network-policies --probes 2 --json \
+    let args = "--start --network-policies --probes 2 -o json \
                 --run create,latency,restart,scale,roll,delete";
     let output = run(&mut bench(args), Duration::from_secs(600)).expect_ok();
     let reports: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();

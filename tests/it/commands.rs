@@ -558,7 +558,7 @@ fn cluster_benchmark_runs_every_phase_of_the_load() {
     kontiki_tests::take_turn();
     let dir = tempfile::tempdir().unwrap();
     let chart = dir.path().join("chart.svg");
-    let flags = "bench cluster --start --nodes 3 --pods-per-node 20 --probes 2 --network-policies --json --chart";
+    let flags = "bench cluster --start --nodes 3 --pods-per-node 20 --probes 2 --network-policies -o json --chart";
     let mut command = Command::new(kontiki_binary());
     command.args(flags.split(' ')).arg(&chart);
     let output = run(&mut command, 10 * COMMAND_TIMEOUT);

@@ -73,7 +73,7 @@ fn check_timeline_shows_failures(cluster: &Cluster, browser: &Browser) {
     apply(cluster, "default", experiment);
     browser.wait_for_text("#Changes", "finished a run");
     let leader = until_ok("a server leads", || {
-        let output = cluster.kontiki(&["status", "--json"]);
+        let output = cluster.kontiki(&["status", "-o", "json"]);
         let status: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         let leader = (0..3_usize).find(|n| status["members"][n]["role"] == "leader");
         leader.ok_or(output)

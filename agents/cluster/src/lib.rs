@@ -6,6 +6,7 @@
 //! - `cli`: the output formats that all commands share.
 //! - `json`: the fields of API responses.
 //! - `host`: this machine's name, addresses and files.
+//! - `migrations`: converts what earlier releases have stored.
 //! - `pki`: CAs, certificates and join tokens.
 //! - `release`: verifies a release, and replaces this machine's binary with it.
 //! - `client`: kubeconfigs, and clients of the Kubernetes API, the store and the Machines service.
@@ -28,6 +29,7 @@ pub mod install;
 pub mod json;
 pub mod lifecycle;
 mod migrate;
+pub mod migrations;
 pub mod moment;
 pub mod pki;
 pub mod release;

@@ -7,5 +7,5 @@
 mod output;
 mod table;
 
-pub use output::{OutputArgs, json_alias, print_json, write_out_alias};
+pub use output::{OutputArgs, print_json, write_out_alias};
 pub use table::format_table;

@@ -5,10 +5,8 @@
 use std::fmt::Display;
 
 use anyhow::{Context as _, Result};
-use clap::{Arg, ArgAction, Args, ValueEnum};
+use clap::{Arg, Args, ValueEnum};
 use serde::Serialize;
-
-const JSON_ALIAS_ID: &str = "json_alias";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Format {
@@ -22,7 +20,6 @@ enum Format {
 pub struct OutputArgs {
     /// Output format
     #[arg(short, long, value_name = "FORMAT", value_enum, default_value_t)]
-    #[arg(default_value_if(JSON_ALIAS_ID, "true", "json"))]
     output: Format,
 }
 
@@ -60,15 +57,6 @@ pub fn print_json(report: &impl Serialize) -> Result<()> {
     let json = serde_json::to_string_pretty(report).context("cannot format the output as JSON")?;
     println!("{json}");
     Ok(())
-}
-
-/// Returns `--json`, the earlier spelling of `-o json`, for `#[command(arg = json_alias())]`.
-pub fn json_alias() -> Arg {
-    Arg::new(JSON_ALIAS_ID)
-        .long("json")
-        .action(ArgAction::SetTrue)
-        .conflicts_with("output")
-        .hide(true)
 }
 
 /// Adds etcdctl's spelling of `-o`, for `#[command(mut_arg("output", write_out_alias))]`.

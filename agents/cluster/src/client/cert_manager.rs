@@ -99,7 +99,7 @@ impl CertManager {
         let id = &LeafCert::API.key_id(&self.dir)?;
         let check = client.call(async |mut server| {
             match server.check_key(KeyId { id: id.clone() }).await {
-                // A server of an earlier version leaves the question open.
+                // A server of 0.4.0 leaves the question open.
                 Err(status) if status.code() == tonic::Code::Unimplemented => {
                     Ok(tonic::Response::new(KeyStatus::default()))
                 }
@@ -135,7 +135,7 @@ impl CertManager {
     }
 
     fn epoch_filter(&self) -> Result<EpochFilter> {
-        Ok(KnownEpoch::read(&self.dir)?.filter(&self.dir, self.servers()))
+        Ok(KnownEpoch::read(&self.dir)?.filter(&self.dir))
     }
 
     fn client_for(&self, urls: Vec<String>) -> Result<FailoverClient> {

@@ -79,10 +79,7 @@ async fn query_endpoint(remote: &RemoteStore, url: &str) -> Result<ObservationsR
     response
         .map(tonic::Response::into_inner)
         .map_err(|status| match status.code() {
-            tonic::Code::Unimplemented => anyhow::anyhow!(
-                "the endpoint does not support this \
-            request: it is not a Kontiki store, or is an older version"
-            ),
+            tonic::Code::Unimplemented => anyhow::anyhow!("the endpoint is not a Kontiki store"),
             _ => anyhow::anyhow!("{}", status.message()),
         })
 }

@@ -55,11 +55,10 @@ impl KnownEpoch {
         }
     }
 
-    /// Returns the filter for a client whose files are in `dir`, and which knows these `servers`.
-    pub(crate) fn filter(&self, dir: &Path, servers: Vec<String>) -> EpochFilter {
+    /// Returns the filter for a client whose files are in `dir`.
+    pub(crate) fn filter(&self, dir: &Path) -> EpochFilter {
         EpochFilter {
             minimum: self.number,
-            servers,
             file: dir.join(FILE_NAME),
         }
     }
@@ -69,8 +68,6 @@ impl KnownEpoch {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EpochFilter {
     minimum: u64,
-    /// The servers of the known epoch.
-    servers: Vec<String>,
     file: PathBuf,
 }
 
@@ -79,14 +76,10 @@ impl EpochFilter {
         self.minimum == 0
     }
 
-    pub(crate) fn check(&self, url: &str, description: &Description) -> Result<()> {
-        let is_current = match &description.epoch {
-            Some(epoch) => epoch.number >= self.minimum,
-            // The current servers may have been rolled back to a version without epochs.
-            None => self.accepts_all() || self.servers.iter().any(|server| server == url),
-        };
+    pub(crate) fn check(&self, description: &Description) -> Result<()> {
+        let epoch = description.epoch.as_ref().map_or(0, |epoch| epoch.number);
         ensure!(
-            is_current,
+            epoch >= self.minimum,
             "this server's cluster was superseded by a recovery or restore at {}. To return to it \
              anyway, delete {}",
             EpochTime(self.minimum),
@@ -108,24 +101,18 @@ mod tests {
     }
 
     #[test]
-    fn server_without_epochs_is_accepted_only_as_a_known_member() {
+    fn server_of_an_earlier_epoch_is_rejected() {
         let mut known = KnownEpoch::default();
         known.advance(&epoch(5, ""), Vec::new(), &[]);
-        let filter = known.filter(Path::new("pki"), vec!["member".into()]);
-        for (url, number, expected) in [
-            ("member", None, true),
-            ("other", None, false),
-            ("member", Some(4), false),
-            ("other", Some(5), true),
-            ("other", Some(6), true),
-        ] {
+        let filter = known.filter(Path::new("pki"));
+        let is_accepted = [4, 5, 6].map(|number| {
             let description = Description {
-                epoch: number.map(|number| epoch(number, "")),
+                epoch: Some(epoch(number, "")),
                 ..Description::default()
             };
-            let is_accepted = filter.check(url, &description).is_ok();
-            assert_eq!(is_accepted, expected, "{url} {number:?}");
-        }
+            filter.check(&description).is_ok()
+        });
+        assert_eq!(is_accepted, [false, true, true]);
     }
 
     #[test]

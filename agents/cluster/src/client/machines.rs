@@ -180,10 +180,10 @@ impl FailoverClient {
     }
 
     /// Returns one server's description, unless its cluster was superseded.
-    async fn describe_server(&self, url: &str, channel: Channel) -> Result<Description, Status> {
+    async fn describe_server(&self, channel: Channel) -> Result<Description, Status> {
         let mut server = MachinesClient::new(channel);
         let description = call_with_timeout(DESCRIBE_TIMEOUT, server.describe(Nothing {})).await?;
-        let checked = self.epoch_filter.check(url, &description);
+        let checked = self.epoch_filter.check(&description);
         checked.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(description)
     }
@@ -196,7 +196,7 @@ impl FailoverClient {
         for (index, (url, server)) in (0..).zip(self.servers.clone()) {
             requests.push(async move {
                 sleep(HEDGE_DELAY * index).await;
-                let result = client.describe_server(&url, server).await;
+                let result = client.describe_server(server).await;
                 (url, result)
             });
         }
@@ -257,7 +257,7 @@ impl FailoverClient {
             for (url, server) in &self.servers {
                 if *url != described
                     && !self.epoch_filter.accepts_all()
-                    && let Err(status) = self.describe_server(url, server.clone()).await
+                    && let Err(status) = self.describe_server(server.clone()).await
                 {
                     failures.push(describe_failure(url, &status));
                     continue;

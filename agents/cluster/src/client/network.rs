@@ -11,7 +11,6 @@ use kontiki_proto::client::ClientTls;
 use kontiki_proto::machine as pb;
 use kontiki_proto::machine::cluster_info_client::ClusterInfoClient;
 use serde::{Deserialize, Serialize};
-use tonic::Code;
 
 use crate::host::files::{read_file, write_public};
 
@@ -116,11 +115,8 @@ pub fn save(data_dir: &Path, network: &ClusterNetwork) -> Result<()> {
 
 /// Returns the settings in a server's description, or `None` if the server does not know them yet.
 pub(crate) fn from_description(description: &pb::Description) -> Result<Option<ClusterNetwork>> {
-    match description.network.clone() {
-        Some(network) => NetworkRecord::from(network).parse().map(Some),
-        // A server of an earlier version, whose cluster has the defaults.
-        None => Ok(description.ready.then(ClusterNetwork::default)),
-    }
+    let record = description.network.clone().map(NetworkRecord::from);
+    record.map(NetworkRecord::parse).transpose()
 }
 
 /// Asks the servers for the settings, and returns the first answer.
@@ -150,8 +146,6 @@ async fn fetch_from(url: &str, tls: &ClientTls) -> Result<ClusterNetwork> {
             .await
         {
             Ok(response) => NetworkRecord::from(response.into_inner()).parse(),
-            // A server of an earlier version, whose cluster has the defaults.
-            Err(status) if status.code() == Code::Unimplemented => Ok(ClusterNetwork::default()),
             Err(status) => Err(anyhow!("{}", status.message())),
         }
     };

@@ -13,9 +13,6 @@ pub const SECTIONS: [&str; 2] = ["server", "agent"];
 /// First line of a generated file. `write` matches this text to tell it from the user's comments.
 const HEADER: &str = "# This file accepts every flag of `kontiki server` and `kontiki agent`. \
     `kontiki config check --all` lists them.\n";
-/// The first line that earlier versions wrote.
-const OLD_HEADER: &str = "# Every flag of `kontiki server` and `kontiki agent` can stand here: \
-    `kontiki config check --all` lists them.\n";
 
 /// Setting values, keyed by long flag name.
 pub type Settings = Mapping;
@@ -91,8 +88,7 @@ impl ConfigFile {
         );
         if !parse_sections(&text).is_ok_and(|parsed| parsed == merged) {
             text = format!("{HEADER}{}", kontiki_base::yaml::to_string(&merged)?);
-            let settings = self.text.trim_start_matches(HEADER);
-            if settings.trim_start_matches(OLD_HEADER).contains('#') {
+            if self.text.trim_start_matches(HEADER).contains('#') {
                 let backup = self.path.with_extension("yaml.before");
                 write_private(&backup, &self.text)?;
                 eprintln!(

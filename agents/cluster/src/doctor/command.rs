@@ -14,7 +14,7 @@ use super::network::{NodePorts, check_node_ports};
 use super::report::{Check, Finding};
 use super::runtime::find_runtime;
 use crate::backup::target::check_target;
-use crate::cli::{OutputArgs, json_alias};
+use crate::cli::OutputArgs;
 use crate::client::network::load_saved;
 use crate::config::agent::AgentArgs;
 use crate::config::network::NetworkArgs;
@@ -33,7 +33,6 @@ const DEFAULT_PORTS: [(&str, u16); 4] = [
 
 /// Arguments of `kontiki doctor`.
 #[derive(Debug, Args)]
-#[command(arg = json_alias())]
 pub struct DoctorArgs {
     /// Configuration file of this machine. Without one, the machine is checked as a new server and
     /// node

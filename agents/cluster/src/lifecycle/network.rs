@@ -46,8 +46,7 @@ pub(crate) fn from_stored(
     has_services: bool,
 ) -> Result<Option<ClusterNetwork>> {
     let Some(json) = json else {
-        // Earlier versions had only the defaults, and did not store them.
-        return Ok(has_services.then(ClusterNetwork::default));
+        return Ok(has_services.then(crate::migrations::unstored_network));
     };
     let record: NetworkRecord = serde_json::from_slice(json).context(NETWORK_KEY)?;
     record.parse().map(Some)

@@ -16,6 +16,7 @@ use kontiki_store::service::Service;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
+use crate::migrations;
 use crate::pki::rotation_step::RotationStep;
 
 /// Key of the cluster's CAs, including their private keys unless those are encrypted.
@@ -59,13 +60,10 @@ pub struct ServerRecord {
     pub stopped: bool,
     /// The CA rotation step that all of its listeners have applied.
     pub(super) step: RotationStep,
-    /// Empty, like `keys`, in a record of an earlier version.
-    #[serde(default)]
     pub(super) name: String,
     /// The IDs of the keys of its certificates.
-    #[serde(default)]
     pub(super) keys: Vec<String>,
-    /// `None` for a witness, and in a record of an earlier version.
+    /// `None` for a witness, and for a server of 0.4.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) cluster_key: Option<KeyHolder>,
 }
@@ -113,7 +111,7 @@ pub(super) struct IdentityRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) token: Option<u64>,
     /// The ID of the token with which it joined. Unlike `token`, a removal does not revoke it,
-    /// because other machines may need it. Earlier versions do not record it.
+    /// because other machines may need it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) join_token: Option<u64>,
 }
@@ -141,6 +139,20 @@ pub fn server_key(member: MemberId) -> String {
 /// Returns the key of what a `server` or an `agent` has reported about its binary.
 pub(super) fn binary_key(section: &str, name: &str) -> String {
     format!("{BINARIES_PREFIX}{section}/{name}")
+}
+
+/// Parses the record with this key, whichever release has stored it.
+fn parse<T: DeserializeOwned>(key: &str, json: &[u8]) -> serde_json::Result<T> {
+    let migrate = if key.starts_with(SERVERS_PREFIX) {
+        migrations::server_record
+    } else if key.starts_with(IDENTITIES_PREFIX) {
+        migrations::identity_record
+    } else {
+        return serde_json::from_slice(json);
+    };
+    let mut record = serde_json::from_slice(json)?;
+    migrate(&mut record);
+    serde_json::from_value(record.into())
 }
 
 /// A decoded record with its key and mod revision.
@@ -190,8 +202,8 @@ impl Records {
         request: RangeReq,
     ) -> Result<Vec<Stored<T>>, KvError> {
         let records = self.read_bytes(request).await?;
-        let parse = |json: Bytes| serde_json::from_slice(&json);
-        records.iter().map(|stored| stored.decode(parse)).collect()
+        let parse = |stored: &Stored<Bytes>| stored.decode(|json| parse(&stored.key, &json));
+        records.iter().map(parse).collect()
     }
 
     pub(super) async fn get_bytes(
@@ -329,5 +341,21 @@ impl Records {
             .filter(|stored| members.contains(&stored.key))
             .map(|stored| stored.value)
             .collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_of_earlier_releases_are_read_in_the_current_form() {
+        let json = br#"{"api":"10.0.0.1:6443","version":"0.2.0","stopped":false,"step":0}"#;
+        let server: ServerRecord = parse("/kontiki/servers/01", json).unwrap();
+        assert_eq!((&*server.name, server.keys.len()), ("10.0.0.1:6443", 0));
+
+        let json = br#"{"key":"","address":null,"expires":1,"step":0,"token":7}"#;
+        let login: IdentityRecord = parse("/kontiki/holders/user/bob", json).unwrap();
+        assert_eq!(login.join_token, Some(7));
     }
 }

@@ -12,7 +12,6 @@ use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use kontiki_base::kv::KvError;
 use kontiki_proto::client::ClientTls;
-use kontiki_proto::machine::Description;
 use kontiki_store::raft::Member;
 use tokio::time::{Instant, timeout_at};
 
@@ -127,11 +126,7 @@ pub(super) async fn confirm(
     let mut waits = Vec::new();
     for server in records.servers().await? {
         let Some(api) = server.api else { continue };
-        labels.push(if server.name.is_empty() {
-            api.to_string()
-        } else {
-            server.name
-        });
+        labels.push(server.name);
         waits.push(timeout_at(
             deadline,
             wait_until_enforced(installed, api, &revoked),
@@ -143,8 +138,8 @@ pub(super) async fn confirm(
         match outcome {
             Ok(result) => result?,
             Err(_) => warnings.push(format!(
-                "server {server} has not confirmed that it refuses {name}: it may be down, or run \
-                 an earlier version. See `kontiki machine list`"
+                "server {server} has not confirmed that it refuses {name}: it may be down. See \
+                 `kontiki machine list`"
             )),
         }
     }
@@ -171,9 +166,9 @@ async fn wait_until_enforced(
     api: SocketAddr,
     revoked: &[Stored<RevokedKey>],
 ) -> Result<()> {
+    let goal = latest_revision(revoked);
     // A server behind NAT may be unable to reach its own advertised address.
     if installed.api == Some(api) {
-        let goal = latest_revision(revoked);
         let mut applied = installed.revocation_revision.subscribe();
         applied.wait_for(|revision| *revision >= goal).await?;
         return Ok(());
@@ -185,20 +180,12 @@ async fn wait_until_enforced(
     let mut client = FailoverClient::with_ca([format!("https://{api}")], &tls)?;
     loop {
         match client.describe().await {
-            Ok((_, server)) if enforces(&server, revoked) => return Ok(()),
+            Ok((_, server)) if server.revocation_revision >= goal => return Ok(()),
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "cannot confirm a revocation; retrying"),
         }
         tokio::time::sleep(CONFIRM_INTERVAL).await;
     }
-}
-
-/// Earlier versions report no revision, but list the revoked keys of servers and logins.
-fn enforces(server: &Description, revoked: &[Stored<RevokedKey>]) -> bool {
-    server.revocation_revision >= latest_revision(revoked)
-        || revoked
-            .iter()
-            .all(|stored| server.revoked_keys.contains(&key_id(stored)))
 }
 
 /// Applies the current revocations to this server's listeners.
@@ -248,38 +235,4 @@ pub async fn run(records: &Records, installed: &InstalledServer) {
         }
     };
     tokio::join!(applying, cleaning);
-}
-
-#[cfg(test)]
-mod tests {
-    use kontiki_base::Revision;
-
-    use super::*;
-
-    #[test]
-    fn server_confirms_by_revision_or_by_listing_every_key() {
-        let revoked = [("a", 7), ("b", 8)].map(|(id, revision)| Stored {
-            key: format!("{REVOKED_KEYS_PREFIX}{id}"),
-            value: RevokedKey {
-                name: "c3".into(),
-                is_node: false,
-                until: 0,
-                join_token: None,
-            },
-            revision: Revision::new(revision),
-        });
-        for (revocation_revision, keys, expected) in [
-            (8, "", true),
-            (7, "", false),
-            (0, "a b", true),
-            (0, "a", false),
-        ] {
-            let server = Description {
-                revocation_revision,
-                revoked_keys: keys.split_whitespace().map(String::from).collect(),
-                ..Description::default()
-            };
-            assert_eq!(enforces(&server, &revoked), expected, "{server:?}");
-        }
-    }
 }

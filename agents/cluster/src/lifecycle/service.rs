@@ -251,7 +251,7 @@ impl MachinesService {
         if let Some(record) =
             registered.filter(|_| !is_revoked && (role != Role::User || token.is_empty()))
         {
-            return Ok((record.groups.clone(), record.join_token.or(record.token)));
+            return Ok((record.groups.clone(), record.join_token));
         }
         let token = self.authorize_token(token, role).await?;
         if is_revoked {
@@ -287,7 +287,7 @@ impl MachinesService {
             let recorded = tokens::record_removal(&self.records, &self.installed, role, name);
             recorded.await.map_err(unavailable)?;
         }
-        // Servers of earlier versions know only this kind of revocation.
+        // Servers of 0.4.0 know only this kind of revocation.
         if let Some(token) = record.token {
             self.revoke_token_id(token).await?;
         }

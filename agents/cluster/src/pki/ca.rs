@@ -66,7 +66,6 @@ struct CaState {
     going: Option<String>,
     /// `signer` cross-signed by the previous CA, kept as long as `going`. It gives clients that
     /// have only the old CA certificate time to replace it.
-    #[serde(default)]
     bridge: Option<String>,
 }
 

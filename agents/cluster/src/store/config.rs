@@ -1,13 +1,11 @@
 //! Builds the configuration of a server's store member from the server's flags.
 
-use std::fs::Permissions;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use kontiki_base::env::Env;
 use kontiki_store::auth::AuthOptions;
 use kontiki_store::config::{ListenUrl, PeerTls, Pem, StoreConfig};
@@ -87,14 +85,4 @@ pub fn member_config(args: &MemberArgs, tls: &TlsArgs, env: Arc<dyn Env>) -> Res
         },
         ..StoreConfig::single_node(&args.name, args.data_dir.join(STORE_DIR), env)
     })
-}
-
-/// Closes an existing store's directory to other users. Earlier versions created it readable.
-pub fn restrict_access(dir: &Path) -> Result<()> {
-    let metadata = dir.metadata();
-    if metadata.is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0) {
-        std::fs::set_permissions(dir, Permissions::from_mode(0o700))
-            .with_context(|| format!("cannot restrict access to {}", dir.display()))?;
-    }
-    Ok(())
 }

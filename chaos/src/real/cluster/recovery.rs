@@ -108,7 +108,7 @@ impl LocalCluster {
 
     /// Succeeds if the status of `server` is clean, and shows all nodes and this many voters.
     async fn check_complete(&self, server: &Host, voters: usize) -> Result<()> {
-        let status: Value = serde_json::from_str(&run_as_admin(server, "status --json").await?)?;
+        let status: Value = serde_json::from_str(&run_as_admin(server, "status -o json").await?)?;
         let members = array_at(&status, "/members").iter();
         let voting = members.filter(|member| member["votes"] == true).count();
         let nodes = array_at(&status, "/nodes").len();

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use kontiki_cluster::cli::{OutputArgs, json_alias};
+use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::select::KubeArgs;
 use nix::sys::resource::{Resource, getrlimit};
 
@@ -22,7 +22,6 @@ const SPARE_CONNECTIONS: u64 = 20;
 
 /// Arguments of `kontiki bench cluster`.
 #[derive(Debug, Args)]
-#[command(arg = json_alias())]
 pub(crate) struct ClusterArgs {
     /// Kubeconfig of the cluster to measure. Its user must be an administrator [default: as for
     /// kubectl]
