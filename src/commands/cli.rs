@@ -13,7 +13,7 @@ use kontiki_cluster::config::server::ServerArgs;
 use kontiki_cluster::doctor::command::DoctorArgs;
 use kontiki_cluster::host::paths::default_config_path;
 use kontiki_cluster::install::args::{AgentInstallArgs, ServerInstallArgs};
-use kontiki_cluster::lifecycle::uninstall::UninstallArgs;
+use kontiki_cluster::install::uninstall::UninstallArgs;
 use kontiki_local::local_cluster::args::{DownArgs, UpArgs};
 use kontiki_local::local_cluster::import::ImageArgs;
 use kontiki_tools::apply::ApplyArgs;

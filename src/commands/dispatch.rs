@@ -47,7 +47,7 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
             Box::pin(install::agent::run(args, settings, parse::agent_args)).await?
         }
         Command::Uninstall(args) => {
-            Box::pin(kontiki_cluster::lifecycle::uninstall::run(args)).await?
+            Box::pin(kontiki_cluster::install::uninstall::run(args)).await?
         }
         Command::Login(args) => login::command::run(args).await?,
         Command::Credential(args) => login::credential::run(&args).await?,

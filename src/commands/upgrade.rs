@@ -8,9 +8,8 @@ use kontiki_cluster::cli::{OutputArgs, print_json};
 use kontiki_cluster::client::etcd::Credentials;
 use kontiki_cluster::client::machines::list_machines;
 use kontiki_cluster::client::select::KubeArgs;
-use kontiki_cluster::lifecycle::upgrade::{self, command};
-use kontiki_cluster::release::staging::Inspection;
-use kontiki_cluster::release::supervisor;
+use kontiki_cluster::upgrade::staging::Inspection;
+use kontiki_cluster::upgrade::{self, command, supervisor};
 use serde_json::json;
 
 /// Subcommands of `kontiki upgrade`.

@@ -8,12 +8,12 @@
 //! - `host`: this machine's name, addresses and files.
 //! - `migrations`: converts what earlier releases have stored.
 //! - `pki`: CAs, certificates and join tokens.
-//! - `release`: verifies a release, and replaces this machine's binary with it.
 //! - `client`: kubeconfigs, and clients of the Kubernetes API, the store and the Machines service.
 //! - `backup`: saves and restores snapshots of the store.
 //! - `config`: the flags of a server and an agent, and the file that holds them.
 //! - `store`: configures a server's store member.
-//! - `lifecycle`: membership, certificate renewal, CA rotation and upgrades of a running cluster.
+//! - `lifecycle`: membership, certificate renewal and CA rotation of a running cluster.
+//! - `upgrade`: rolling upgrades, and their rollback.
 //! - `doctor`: checks that this machine can be a server or a node.
 //! - `migrate`: converts the snapshot of a kubeadm or k3s cluster.
 //! - `sandbox`: restores a backup for `kontiki up --from`.
@@ -32,6 +32,6 @@ mod migrate;
 pub mod migrations;
 pub mod moment;
 pub mod pki;
-pub mod release;
 pub mod sandbox;
 pub mod store;
+pub mod upgrade;

@@ -17,6 +17,7 @@ use kontiki_cluster::config::node_address::{cert_manager, choose_node_ip, networ
 use kontiki_cluster::config::tls::load_client_config;
 use kontiki_cluster::host::files::write_public;
 use kontiki_cluster::host::paths::{PKI_DIR, REGISTERED_MARKER};
+use kontiki_cluster::upgrade::NodeUpgrades;
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_node::runtime::PodRuntime;
@@ -142,9 +143,14 @@ async fn run_agent(args: AgentArgs) -> Result<()> {
     // The sender outlives this future.
     let removed = async move { drop(removed_rx.wait_for(|is_removed| *is_removed).await) };
     let api = ApiConfig::reloadable(config_rx, None);
+    let upgrades = NodeUpgrades::new(&manager)?;
+    let refresh = manager.run(&config_tx, &revoked_keys, &removed_tx, |cluster| {
+        upgrades.observe(cluster)
+    });
     tokio::select! {
         result = serve(args, api, node_ip, revoked_keys.clone(), removed) => result,
-        refresh_result = manager.run(&config_tx, &revoked_keys, &removed_tx) => refresh_result,
+        refresh_result = Box::pin(refresh) => refresh_result,
+        never = Box::pin(upgrades.run()) => match never {},
         never = Box::pin(manager.keep_notifying_lost_servers()) => match never {},
     }
 }

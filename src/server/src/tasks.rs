@@ -19,11 +19,11 @@ use kontiki_cluster::host::address::local_url;
 use kontiki_cluster::lifecycle::installed::InstalledServer;
 use kontiki_cluster::lifecycle::records::{Records, ServerRecord};
 use kontiki_cluster::lifecycle::service::{MachinesService, OwnFitness};
-use kontiki_cluster::lifecycle::upgrade::MemberUpgrades;
 use kontiki_cluster::lifecycle::{
     ca_rotation, cluster_key, membership, policy_record, revocation, witness_certs,
 };
 use kontiki_cluster::pki::ca::CaKind;
+use kontiki_cluster::upgrade::MemberUpgrades;
 use kontiki_store::config::Pem;
 use kontiki_store::server::StoreHandle;
 use tokio::sync::watch;

@@ -12,11 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::json::{list_at, str_at};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use kontiki_client::ApiConfig;
-use kontiki_client::kube::KubeClient;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::machine::{CertifyRequest, Description, KeyId, KeyStatus};
 use kontiki_proto::revocation::RevokedKeys;
@@ -24,7 +22,6 @@ use tokio::sync::watch;
 
 use super::known_epoch::{EpochFilter, KnownEpoch};
 use super::machines::{FailoverClient, server_urls};
-use super::updater::{self, Notice, Service};
 use crate::host::files::{
     create_private_dir, read_file, read_text, remove_if_exists, write_private,
 };
@@ -32,7 +29,6 @@ use crate::pki::ca_pin::CaPin;
 use crate::pki::certificate::{Certificate, SigningRequest, load_or_generate_key};
 use crate::pki::leaf::LeafCert;
 use crate::pki::token::{JoinToken, Role};
-use crate::release::checksums::OWN_VERSION;
 
 /// File with the servers' URLs, one per line.
 const SERVERS_FILE: &str = "servers";
@@ -134,7 +130,7 @@ impl CertManager {
         )
     }
 
-    fn epoch_filter(&self) -> Result<EpochFilter> {
+    pub(crate) fn epoch_filter(&self) -> Result<EpochFilter> {
         Ok(KnownEpoch::read(&self.dir)?.filter(&self.dir))
     }
 
@@ -334,43 +330,22 @@ impl CertManager {
     }
 
     /// Runs in an agent. Refreshes periodically, publishes changes to the API clients of this process
-    /// and to `revoked_keys`, sets `removed` when the node is removed, and takes the node's turn in an
-    /// upgrade. Returns only if it cannot start.
+    /// and to `revoked_keys`, sets `removed` when the node is removed, and passes each description
+    /// of the cluster to `observe`. Returns only if it cannot start.
     pub async fn run(
         &self,
         clients: &watch::Sender<Arc<ApiConfig>>,
         revoked_keys: &RevokedKeys,
         removed: &watch::Sender<bool>,
-    ) -> Result<()> {
-        let notice = watch::Sender::new(Notice {
-            is_own_turn: false,
-            epoch: KnownEpoch::read(&self.dir)?.number,
-        });
-        tokio::select! {
-            result = Box::pin(self.keep_refreshing(clients, revoked_keys, removed, &notice)) => result,
-            never = Box::pin(updater::run(self, notice.subscribe())) => match never {},
-        }
-    }
-
-    async fn keep_refreshing(
-        &self,
-        clients: &watch::Sender<Arc<ApiConfig>>,
-        revoked_keys: &RevokedKeys,
-        removed: &watch::Sender<bool>,
-        notice: &watch::Sender<Notice>,
+        observe: impl Fn(&Description),
     ) -> Result<()> {
         let mut client = self.client()?;
         let mut last_error = None;
         let mut checked_revision = 0;
-        let own_turn = updater::turn_hash(Self::SECTION, &self.name);
         loop {
             let refresh = async {
                 let cluster = self.describe(&mut client).await?;
-                let current = Notice {
-                    is_own_turn: cluster.upgrade_turn == own_turn,
-                    epoch: cluster.epoch.as_ref().map_or(0, |epoch| epoch.number),
-                };
-                notice.send_if_modified(|last| std::mem::replace(last, current) != current);
+                observe(&cluster);
                 let mut checked = Ok(());
                 if cluster.revocation_revision != checked_revision {
                     let revision = self.check_removal(&mut client, removed).await;
@@ -392,36 +367,6 @@ impl CertManager {
             }
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }
-    }
-}
-
-impl Service for CertManager {
-    const SECTION: &'static str = "agent";
-
-    async fn machine_client(&self) -> Result<FailoverClient> {
-        let tls = LeafCert::API.client_tls(&self.dir)?;
-        let client = FailoverClient::with_ca(self.candidate_servers(), &tls)?;
-        Ok(client.with_epoch_filter(self.epoch_filter()?))
-    }
-
-    async fn check_health(&self) -> Result<()> {
-        let api = KubeClient::for_servers(self.servers(), &LeafCert::API.client_tls(&self.dir)?)?;
-        let node = api.get(&format!("/api/v1/nodes/{}", self.name)).await?;
-        // A Node stays Ready for a while after the earlier agent has stopped.
-        let version = str_at(&node, &["status", "nodeInfo", "kubeletVersion"]);
-        ensure!(
-            version.ends_with(&format!("-{OWN_VERSION}")),
-            "it has not updated its Node"
-        );
-        let mut conditions = list_at(&node, &["status", "conditions"]).iter();
-        let ready = conditions.find(|condition| condition["type"] == "Ready");
-        let ready = ready.context("its Node has no status")?;
-        ensure!(
-            ready["status"] == "True",
-            "its Node is not Ready: {}",
-            str_at(ready, &["message"])
-        );
-        Ok(())
     }
 }
 

@@ -9,7 +9,6 @@
 //! - `network`: the cluster's network settings.
 //! - `machines`: the gRPC service `kontiki.machine.v1.Machines`.
 //! - `known_epoch`: keeps nodes and logins away from the servers of a superseded cluster.
-//! - `updater`: replaces the binary of a server or a node in its turn of an upgrade.
 //! - `cert_manager`: certificate renewal and server discovery for nodes and logins.
 
 pub mod cert_manager;
@@ -21,5 +20,4 @@ pub mod manifests;
 pub mod members;
 pub mod network;
 pub mod select;
-pub(crate) mod updater;
 pub(crate) mod webhook_config;

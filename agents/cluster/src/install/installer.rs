@@ -13,7 +13,7 @@ use crate::host::address::{hostname, server_url};
 use crate::host::files::{read_text, write_public};
 use crate::host::paths::{CONFIG_PATH, default_prefix};
 use crate::pki::token::JoinToken;
-use crate::release::keys::{KEYS_FILE, ReleaseKeys};
+use crate::upgrade::release::keys::{KEYS_FILE, ReleaseKeys};
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A progress message is printed once per this many failed readiness checks.

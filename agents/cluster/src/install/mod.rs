@@ -11,6 +11,7 @@
 //! - `recover`: prepares the last surviving server to become a cluster of its own.
 //! - `server`, `server_host`: creates, joins or restores a cluster.
 //! - `agent`: finds a container runtime and obtains the node's certificate.
+//! - `uninstall`: `kontiki uninstall`, which removes a server and an agent from their machine.
 
 pub mod agent;
 pub mod args;
@@ -24,3 +25,4 @@ mod restore;
 pub mod server;
 mod server_host;
 mod systemd;
+pub mod uninstall;

@@ -6,19 +6,19 @@ use tonic::{Request, Status};
 use crate::pki::profile::{MASTERS_GROUP, WITNESS_USER_PREFIX, WITNESSES_GROUP};
 
 /// A server, a witness or a node.
-pub(super) struct MachineId {
+pub(crate) struct MachineId {
     /// `agent` for a node, otherwise `server`.
-    pub(super) section: &'static str,
-    pub(super) name: String,
+    pub(crate) section: &'static str,
+    pub(crate) name: String,
 }
 
-pub(super) fn user_name<T>(request: &Request<T>) -> Option<String> {
+pub(crate) fn user_name<T>(request: &Request<T>) -> Option<String> {
     let Caller(user) = request.extensions().get()?;
     Some(user.name.clone())
 }
 
 /// Returns the request's message if the caller is in `system:masters`.
-pub(super) fn require_admin<T>(request: Request<T>) -> Result<T, Status> {
+pub(crate) fn require_admin<T>(request: Request<T>) -> Result<T, Status> {
     match request.extensions().get::<Caller>() {
         Some(Caller(user)) if user.in_group(MASTERS_GROUP) => Ok(request.into_inner()),
         _ => Err(Status::permission_denied(format!(
@@ -29,7 +29,7 @@ pub(super) fn require_admin<T>(request: Request<T>) -> Result<T, Status> {
 }
 
 /// Returns the machine whose certificate the caller has.
-pub(super) fn calling_machine<T>(request: &Request<T>) -> Result<MachineId, Status> {
+pub(crate) fn calling_machine<T>(request: &Request<T>) -> Result<MachineId, Status> {
     let kinds = [
         ("agent", "system:node:", "system:nodes"),
         ("server", WITNESS_USER_PREFIX, WITNESSES_GROUP),

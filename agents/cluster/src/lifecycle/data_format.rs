@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ATTEMPTS_PER_LOG: u32 = 10;
 
 /// Returns the cluster's format from the local replica. Works without a leader.
-pub(super) async fn current_format(records: &Records) -> Result<u32, KvError> {
+pub(crate) async fn current_format(records: &Records) -> Result<u32, KvError> {
     Ok(records
         .list(FORMAT_KEY)
         .await?
@@ -27,7 +27,7 @@ pub(super) async fn current_format(records: &Records) -> Result<u32, KvError> {
         .map_or(INITIAL_FORMAT, |record| record.value))
 }
 
-pub(super) fn ensure_readable(format: u32) -> Result<()> {
+pub(crate) fn ensure_readable(format: u32) -> Result<()> {
     let version = env!("CARGO_PKG_VERSION");
     ensure!(
         format <= MAX_SUPPORTED_FORMAT,

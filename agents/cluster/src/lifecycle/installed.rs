@@ -73,7 +73,7 @@ pub struct InstalledServer {
     /// Set once a server has loaded its encryption keys, and never on a witness.
     pub(super) ca_key_cipher: OnceLock<CaKeyCipher>,
     /// The value of `Description::upgrade_turn`.
-    pub(super) upgrade_turn: watch::Sender<bytes::Bytes>,
+    pub(crate) upgrade_turn: watch::Sender<bytes::Bytes>,
 }
 
 /// Rejects flags that contradict each other. Has no side effects.
@@ -318,7 +318,7 @@ impl InstalledServer {
     }
 
     /// Returns the URLs of all API servers, this one first. Works without a leader.
-    pub(super) async fn api_urls(&self, records: &Records) -> Result<Vec<String>> {
+    pub(crate) async fn api_urls(&self, records: &Records) -> Result<Vec<String>> {
         let servers = records.servers().await?;
         let addresses = self
             .api

@@ -21,12 +21,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const ATTEMPTS_PER_LOG: u32 = 20;
 
 /// Maps a store error to `Unavailable`, so that the client tries another server.
-pub(super) fn unavailable(error: KvError) -> Status {
+pub(crate) fn unavailable(error: KvError) -> Status {
     Status::unavailable(error.to_string())
 }
 
 /// Returns the member list, including every acknowledged change.
-pub(super) async fn linearizable_members(store: &Service) -> Result<Vec<Member>, KvError> {
+pub(crate) async fn linearizable_members(store: &Service) -> Result<Vec<Member>, KvError> {
     store.reader.read_barrier().await?;
     Ok(store.membership.members())
 }
@@ -92,7 +92,7 @@ pub(super) async fn add_learner(
 
 /// Returns whether a majority of voters is reachable without one of them. If `still_counts`, that
 /// voter is only down and still counts towards the total.
-pub(super) fn has_quorum_without(
+pub(crate) fn has_quorum_without(
     voters: usize,
     reachable_others: usize,
     still_counts: bool,

@@ -1,5 +1,5 @@
-//! What servers do to keep a cluster running: membership, joins, certificate renewal, CA rotation
-//! and upgrades.
+//! What servers do to keep a cluster running: membership, joins, certificate renewal and CA
+//! rotation.
 //!
 //! - `installed`: an installed server's files and its own certificates.
 //! - `records`: the machine records in the store.
@@ -17,13 +17,12 @@
 //! - `data_format`: enables a new data format once every member can read it.
 //! - `network`: stores the cluster's network settings, and serves them to agents.
 //! - `policy_record`: lets a restore notice that it lacks the settings for access and auditing.
+//! - `sickness`: the members on which a quorum must not depend.
 //! - `service`: the gRPC service `kontiki.machine.v1.Machines`.
-//! - `upgrade`: plans and runs a rolling upgrade.
-//! - `uninstall`: `kontiki uninstall`, which removes a server and an agent from their machine.
 
 pub mod ca_rotation;
 mod ca_store;
-mod caller;
+pub(crate) mod caller;
 pub mod cluster_key;
 pub mod data_format;
 pub mod installed;
@@ -35,8 +34,7 @@ pub mod records;
 pub(crate) mod removals;
 pub mod revocation;
 pub mod service;
+pub mod sickness;
 pub mod supersession;
 mod tokens;
-pub mod uninstall;
-pub mod upgrade;
 pub mod witness_certs;

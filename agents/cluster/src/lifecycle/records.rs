@@ -36,7 +36,7 @@ pub const SERVERS_PREFIX: &str = "/kontiki/servers/";
 /// Followed by `ROLE/NAME`. Each value is an [`IdentityRecord`].
 pub(super) const IDENTITIES_PREFIX: &str = "/kontiki/holders/";
 /// The part of [`IDENTITIES_PREFIX`] that holds nodes.
-pub(super) const NODES_PREFIX: &str = "/kontiki/holders/agent/";
+pub(crate) const NODES_PREFIX: &str = "/kontiki/holders/agent/";
 /// Followed by a token ID. Each value is the time of revocation, in seconds since the epoch.
 pub(super) const REVOKED_PREFIX: &str = "/kontiki/revoked/";
 /// Followed by a token ID. Each value says who created that token.
@@ -46,9 +46,9 @@ pub(super) const REMOVED_LOGINS_PREFIX: &str = "/kontiki/removed-logins/";
 /// Followed by a key ID. Each value is a [`RevokedKey`].
 pub(super) const REVOKED_KEYS_PREFIX: &str = "/kontiki/revoked-keys/";
 /// Followed by an epoch's number, so that a restored cluster does not continue an old upgrade.
-pub(super) const UPGRADES_PREFIX: &str = "/kontiki/upgrades/";
+pub(crate) const UPGRADES_PREFIX: &str = "/kontiki/upgrades/";
 /// See [`binary_key`].
-pub(super) const BINARIES_PREFIX: &str = "/kontiki/binaries/";
+pub(crate) const BINARIES_PREFIX: &str = "/kontiki/binaries/";
 
 /// The state that a member publishes about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub struct ServerRecord {
     pub stopped: bool,
     /// The CA rotation step that all of its listeners have applied.
     pub(super) step: RotationStep,
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The IDs of the keys of its certificates.
     pub(super) keys: Vec<String>,
     /// `None` for a witness, and for a server of 0.4.0.
@@ -96,7 +96,7 @@ pub(super) struct RevokedKey {
 
 /// A node or a login whose certificate the cluster renews.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct IdentityRecord {
+pub(crate) struct IdentityRecord {
     /// The public key, in base64.
     pub(super) key: String,
     pub(super) address: Option<IpAddr>,
@@ -137,7 +137,7 @@ pub fn server_key(member: MemberId) -> String {
 }
 
 /// Returns the key of what a `server` or an `agent` has reported about its binary.
-pub(super) fn binary_key(section: &str, name: &str) -> String {
+pub(crate) fn binary_key(section: &str, name: &str) -> String {
     format!("{BINARIES_PREFIX}{section}/{name}")
 }
 
@@ -159,11 +159,11 @@ fn parse<T: DeserializeOwned>(key: &str, json: &[u8]) -> serde_json::Result<T> {
 pub struct Stored<T> {
     pub key: String,
     pub value: T,
-    pub(super) revision: Revision,
+    pub(crate) revision: Revision,
 }
 
 impl Stored<Bytes> {
-    pub(super) fn decode<T, E: std::fmt::Display>(
+    pub(crate) fn decode<T, E: std::fmt::Display>(
         &self,
         decode: impl FnOnce(Bytes) -> Result<T, E>,
     ) -> Result<Stored<T>, KvError> {
@@ -206,7 +206,7 @@ impl Records {
         records.iter().map(parse).collect()
     }
 
-    pub(super) async fn get_bytes(
+    pub(crate) async fn get_bytes(
         &self,
         key: &str,
         consistency: Consistency,
@@ -219,7 +219,7 @@ impl Records {
     }
 
     /// Like [`Self::list`], for values that are not JSON. They are sorted by key.
-    pub(super) async fn list_bytes(
+    pub(crate) async fn list_bytes(
         &self,
         prefix: &'static str,
     ) -> Result<Vec<Stored<Bytes>>, KvError> {
@@ -267,7 +267,7 @@ impl Records {
     }
 
     /// Like [`Self::put`]. `also` is another key and value to write in the same transaction.
-    pub(super) async fn put_bytes(
+    pub(crate) async fn put_bytes(
         &self,
         key: &str,
         value: Bytes,

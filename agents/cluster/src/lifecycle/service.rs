@@ -23,7 +23,7 @@ use super::records::{
     CAS_KEY, IDENTITIES_PREFIX, IdentityRecord, REVOKED_KEYS_PREFIX, REVOKED_PREFIX, Records,
     RevokedKey, SERVERS_PREFIX, ServerRecord, binary_key, server_key,
 };
-use super::upgrade::{Sicknesses, find_sick_members};
+use super::sickness::{Sicknesses, find_sick_members};
 use super::witness_certs::VerifiedRequest;
 use super::{ca_rotation, cluster_key, revocation, tokens};
 use crate::config::machine::MAX_LIFETIME_SECS;

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use kontiki_proto::machine::ArchiveChunk;
 
+use super::release::checksums::{Archive, CHUNK_BYTES, sha256_of};
+use super::release::location::MAX_ARCHIVE_BYTES;
+use super::staging::check_free_space;
 use crate::host::files::create_private_dir;
-use crate::release::checksums::{Archive, CHUNK_BYTES, sha256_of};
-use crate::release::location::MAX_ARCHIVE_BYTES;
-use crate::release::staging::check_free_space;
 
 pub(super) struct Archives(pub(super) PathBuf);
 

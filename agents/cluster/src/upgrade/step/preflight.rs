@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_proto::machine::{MachineBinary, UpgradeSpec};
 
 use super::order;
-use crate::release::checksums::Release;
-use crate::release::keys::ReleaseKeys;
+use crate::upgrade::release::checksums::Release;
+use crate::upgrade::release::keys::ReleaseKeys;
 
 /// Machines with the same problem are listed together, up to this many.
 const MAX_NAMES: usize = 10;
@@ -89,8 +89,8 @@ mod tests {
 
     use super::super::order::tests::machine;
     use super::*;
-    use crate::release::checksums::tests::checksums_of;
-    use crate::release::keys::tests::sign;
+    use crate::upgrade::release::checksums::tests::checksums_of;
+    use crate::upgrade::release::keys::tests::sign;
 
     #[test]
     fn every_machine_that_would_fail_is_named_unless_it_is_skipped() {

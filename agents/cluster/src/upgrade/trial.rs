@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use super::checksums::OWN_VERSION;
 use super::installation::Installation;
+use super::release::checksums::OWN_VERSION;
 use crate::host::files::{
     create_private_dir, read_text, remove_if_exists, write_private, write_public,
 };
@@ -22,7 +22,7 @@ const SUPERVISOR_UNIT: &str = "kontiki-upgrade.service";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum Outcome {
+pub enum Outcome {
     Pending,
     /// With the reason, as has the next one.
     RollingBack(String),
@@ -32,28 +32,28 @@ pub(crate) enum Outcome {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Trial {
+pub struct Trial {
     pub(crate) upgrade_id: u64,
     pub(crate) installation: Installation,
     /// The version of the new binary.
-    pub(crate) version: String,
+    pub version: String,
     /// `server`, `agent` or both. The first one reports the outcome to the cluster.
-    pub(crate) sections: Vec<String>,
+    pub sections: Vec<String>,
     pub(crate) timeout_seconds: u32,
     pub(crate) min_ready_seconds: u32,
     /// How often the supervisor has started.
     pub(crate) attempts: u32,
-    pub(crate) outcome: Outcome,
+    pub outcome: Outcome,
 }
 
 /// What a service says about itself, about once a second during a trial.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct HealthReport {
-    pub(super) version: String,
+pub struct HealthReport {
+    pub version: String,
     /// Why the service is not healthy.
-    pub(super) problem: Option<String>,
+    pub problem: Option<String>,
     /// Differs from that of the previous report.
-    pub(super) sequence: u64,
+    pub sequence: u64,
 }
 
 pub(super) fn fsync_dir(dir: &Path) -> Result<()> {

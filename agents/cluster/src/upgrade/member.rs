@@ -5,18 +5,22 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kontiki_base::kv::Consistency;
+use kontiki_proto::machine::Upgrade;
 use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
 
 use super::archives::Archives;
-use super::coordinator::Coordinator;
-use super::record::{UpgradeRecord, open_turn, section_of};
+use super::record::UpgradeRecord;
 use super::service::{UpgradesService, archives_of};
-use super::sickness::Sicknesses;
+use super::step::coordinator::{Action, Coordinator, Observed};
+use super::step::server::{open_turn, section_of};
+use super::step::updater::Notice;
+use super::updater::{self, Service, turn_hash};
 use crate::client::machines::FailoverClient;
-use crate::client::updater::{self, Notice, Service, turn_hash};
 use crate::host::paths::RELEASES_DIR;
 use crate::lifecycle::installed::InstalledServer;
-use crate::lifecycle::records::Records;
+use crate::lifecycle::records::{Records, Stored};
+use crate::lifecycle::sickness::Sicknesses;
 use crate::pki::leaf::LeafCert;
 
 /// How often a member reads the upgrade from its replica of the store.
@@ -26,6 +30,7 @@ pub struct MemberUpgrades {
     installed: Arc<InstalledServer>,
     record: UpgradeRecord,
     archives: Arc<Mutex<Archives>>,
+    started: Instant,
 }
 
 struct ThisMember<'a> {
@@ -57,6 +62,7 @@ impl MemberUpgrades {
         Self {
             record: UpgradeRecord::new(records, &installed),
             archives: Arc::new(Mutex::new(Archives(dir))),
+            started: Instant::now(),
             installed,
         }
     }
@@ -121,8 +127,43 @@ impl MemberUpgrades {
             .upgrade_turn
             .send_replace(turn.unwrap_or_default());
         if let Some(stored) = &stored {
-            coordinator.reconcile(&self.record, stored).await?;
+            self.coordinate(coordinator, stored).await?;
         }
         cleaned
+    }
+
+    async fn coordinate(
+        &self,
+        coordinator: &mut Coordinator,
+        stored: &Stored<Upgrade>,
+    ) -> Result<()> {
+        let raft = self.record.records.0.raft_status();
+        let mut observed = Observed {
+            upgrade: &stored.value,
+            leader: (raft.leader == Some(raft.id)).then_some(self.installed.name.as_str()),
+            is_node_removed: match open_turn(&stored.value) {
+                Some(turn) => self.record.is_removed_node(turn).await?,
+                None => false,
+            },
+            machines: None,
+        };
+        let machines;
+        let mut action = coordinator.step(&observed, self.started.elapsed())?;
+        if matches!(action, Action::ListMachines) {
+            machines = self.record.machines().await?;
+            observed.machines = Some(&machines);
+            action = coordinator.step(&observed, self.started.elapsed())?;
+        }
+        if let Action::Write(upgrade) = action {
+            self.record.write(&upgrade, stored.revision).await?;
+            tracing::info!(
+                version = upgrade.version,
+                state = ?upgrade.state(),
+                machine = upgrade.turn.as_ref().map(|turn| &turn.name),
+                error = upgrade.error,
+                "the upgrade has advanced"
+            );
+        }
+        Ok(())
     }
 }

@@ -2,37 +2,16 @@
 
 use kontiki_base::Revision;
 use kontiki_base::kv::{Consistency, KvError};
-use kontiki_proto::machine::turn::Phase;
-use kontiki_proto::machine::upgrade::State;
 use kontiki_proto::machine::{Binary, MachineBinary, Turn, Upgrade};
 use prost::Message as _;
 
+use super::step::server::section_of;
 use crate::lifecycle::installed::InstalledServer;
 use crate::lifecycle::membership::linearizable_members;
 use crate::lifecycle::records::{
     BINARIES_PREFIX, IdentityRecord, NODES_PREFIX, Records, SERVERS_PREFIX, ServerRecord, Stored,
     UPGRADES_PREFIX, binary_key, server_key,
 };
-
-/// Returns the section of `config.yaml` that a machine with this role runs.
-pub(super) fn section_of(role: &str) -> &'static str {
-    if role == "agent" { "agent" } else { "server" }
-}
-
-pub(super) fn is_active(upgrade: &Upgrade) -> bool {
-    matches!(upgrade.state(), State::Uploading | State::Running)
-}
-
-/// Returns the turn of the machine that has work to do.
-pub(super) fn open_turn(upgrade: &Upgrade) -> Option<&Turn> {
-    let turn = upgrade.turn.as_ref();
-    turn.filter(|turn| upgrade.state() == State::Running && turn.phase() != Phase::Succeeded)
-}
-
-pub(super) fn stop(upgrade: &mut Upgrade, error: String) {
-    upgrade.set_state(State::Stopped);
-    upgrade.error = error;
-}
 
 /// The record of the latest upgrade.
 #[derive(Clone)]
@@ -125,13 +104,4 @@ impl UpgradeRecord {
         };
         members.chain(nodes).map(with_binary).collect()
     }
-}
-
-/// Says why no other upgrade can start while this one is active.
-pub(super) fn describe_conflict(active: &Upgrade) -> String {
-    format!(
-        "{} has already started an upgrade to {}: see `kontiki upgrade status`, or stop it with \
-         `kontiki upgrade cancel`",
-        active.user, active.version
-    )
 }

@@ -6,9 +6,9 @@ use kontiki_base::ids::MemberId;
 use kontiki_proto::machine::{ListResponse, Machine, Member};
 use kontiki_store::snapshot::fetch::RemoteStore;
 
-use super::sickness::{Sicknesses, find_sick_members};
 use crate::lifecycle::data_format::ensure_readable;
 use crate::lifecycle::membership::has_quorum_without;
+use crate::lifecycle::sickness::{Sicknesses, find_sick_members};
 
 /// The parts of the printed steps that differ between installed clusters and those started with
 /// flags.

@@ -1,25 +1,16 @@
-//! `kontiki upgrade supervise`: switches a machine to its new binary, and back if the services do not
-//! become healthy. It may be killed at any point, and continues from the [`Trial`] on disk.
+//! `kontiki upgrade supervise`: runs the [`Supervisor`] on this machine's files and services.
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use tokio::time::{Instant, sleep};
 
 use super::installation::{Installation, is_same_file};
-use super::trial::{HealthReport, Outcome, Trial, fsync_dir};
+use super::step::supervisor::{Action, Reply, ServiceState, Supervisor};
+use super::trial::{Trial, fsync_dir};
 use crate::host::files::remove_if_exists;
 use crate::host::systemctl::{systemctl, systemctl_output};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A service that has exited this often is not given the rest of its time.
-const MAX_EXITS: u32 = 3;
-/// The new binary may be what keeps restarting the machine.
-const MAX_ATTEMPTS: u32 = 3;
-/// A service whose last report is older is not healthy.
-const MAX_REPORT_AGE: Duration = Duration::from_secs(10);
 
 /// Controls the services. `section` is `server` or `agent`.
 trait Services {
@@ -43,95 +34,13 @@ impl Services for Systemd {
     }
 }
 
-/// What the supervisor has seen of one service since it restarted it.
-struct Observed {
-    exits_at_start: u32,
-    exits: u32,
-    latest: Option<(Instant, HealthReport)>,
-    /// The time of the first of the unbroken run of healthy reports.
-    healthy_since: Option<Instant>,
-}
-
-impl Observed {
-    fn update(&mut self, exits: u32, report: Option<HealthReport>, version: &str) {
-        let exits = exits.saturating_sub(self.exits_at_start);
-        let is_silent = |(at, _): &(Instant, _)| at.elapsed() > MAX_REPORT_AGE;
-        if exits != self.exits || self.latest.as_ref().is_some_and(is_silent) {
-            self.healthy_since = None;
-        }
-        self.exits = exits;
-        let is_new = |report: &HealthReport| self.latest.iter().all(|(_, old)| old != report);
-        if let Some(report) = report.filter(is_new) {
-            let now = Instant::now();
-            let is_healthy = report.problem.is_none() && report.version == version;
-            self.healthy_since = is_healthy.then(|| self.healthy_since.unwrap_or(now));
-            self.latest = Some((now, report));
-        }
-    }
-
-    /// Returns why the service has not passed yet.
-    fn check(&self, trial: &Trial) -> Result<()> {
-        let (at, report) = self.latest.as_ref().context("it has not responded")?;
-        ensure!(at.elapsed() <= MAX_REPORT_AGE, "it has stopped responding");
-        ensure!(
-            report.version == trial.version,
-            "it runs {}",
-            report.version
-        );
-        if let Some(problem) = &report.problem {
-            bail!("{problem}");
-        }
-        let min_ready = Duration::from_secs(trial.min_ready_seconds.into());
-        ensure!(
-            self.healthy_since
-                .is_some_and(|since| *at - since >= min_ready),
-            "it has not stayed healthy for {min_ready:?}"
-        );
-        Ok(())
-    }
-}
-
-/// Waits until the restarted service of `section` has been healthy for long enough.
-async fn watch(trial: &Trial, section: &str, services: &impl Services) -> Result<()> {
-    let timeout = Duration::from_secs(trial.timeout_seconds.into());
-    let deadline = Instant::now() + timeout + Duration::from_secs(trial.min_ready_seconds.into());
-    let path = trial.health_file(section);
-    remove_if_exists(&path)?;
-    let mut observed = Observed {
-        exits_at_start: services.exits(section)?,
-        exits: 0,
-        latest: None,
-        healthy_since: None,
-    };
-    loop {
-        let report = fs::read(&path).ok();
-        let report = report.and_then(|json| serde_json::from_slice(&json).ok());
-        observed.update(services.exits(section)?, report, &trial.version);
-        ensure!(observed.exits < MAX_EXITS, "the {section} keeps exiting");
-        match observed.check(trial) {
-            Ok(()) => return Ok(()),
-            Err(problem) if Instant::now() >= deadline => {
-                bail!("the {section} is not healthy after {timeout:?}: {problem}")
-            }
-            Err(_) => sleep(POLL_INTERVAL).await,
-        }
-    }
-}
-
 fn replace_binary(installation: &Installation, with: &Path) -> Result<()> {
     let binary = &installation.binary;
     fs::rename(with, binary).with_context(|| format!("cannot replace {}", binary.display()))?;
     fsync_dir(&binary.with_file_name(""))
 }
 
-async fn try_new_binary(trial: &mut Trial, services: &impl Services) -> Result<()> {
-    trial.attempts += 1;
-    ensure!(
-        trial.attempts <= MAX_ATTEMPTS,
-        "the machine has restarted {MAX_ATTEMPTS} times during its upgrade"
-    );
-    trial.write()?;
-    let installation = &trial.installation;
+fn switch_binary(installation: &Installation) -> Result<()> {
     if installation.staged().exists() {
         replace_binary(installation, &installation.staged())?;
     }
@@ -139,22 +48,11 @@ async fn try_new_binary(trial: &mut Trial, services: &impl Services) -> Result<(
         !is_same_file(&installation.binary, &installation.previous()),
         "the new binary has failed, and the reason could not be recorded"
     );
-    for section in &trial.sections {
-        tracing::info!(
-            section,
-            version = trial.version,
-            "restarting with the new binary"
-        );
-        services.restart(section)?;
-    }
-    let sections = trial.sections.iter();
-    let watches = sections.map(|section| watch(trial, section, services));
-    futures::future::try_join_all(watches).await.map(drop)
+    Ok(())
 }
 
 /// Needs no free space, apart from a directory entry.
-fn restore_previous(trial: &Trial, services: &impl Services) -> Result<()> {
-    let installation = &trial.installation;
+fn restore_previous(installation: &Installation) -> Result<()> {
     let previous = installation.previous();
     if !is_same_file(&installation.binary, &previous) {
         // The supervisor's unit still needs `previous`, so a second link is renamed.
@@ -164,33 +62,53 @@ fn restore_previous(trial: &Trial, services: &impl Services) -> Result<()> {
             .with_context(|| format!("cannot create {}", link.display()))?;
         replace_binary(installation, &link)?;
     }
-    let mut sections = trial.sections.iter();
-    sections.try_for_each(|section| services.restart(section))
+    Ok(())
+}
+
+async fn perform(action: Action, trial: &Trial, services: &impl Services) -> Result<Reply> {
+    match action {
+        Action::Write(trial) => {
+            trial.write()?;
+            tracing::info!(version = trial.version, outcome = ?trial.outcome, "recorded the trial");
+        }
+        Action::TryWrite(trial) => {
+            tracing::error!(outcome = ?trial.outcome, "rolling back to the previous binary");
+            if let Err(error) = trial.write() {
+                tracing::warn!("cannot record the rollback: {error:#}");
+            }
+        }
+        Action::SwitchBinary => switch_binary(&trial.installation)?,
+        Action::RestorePrevious => restore_previous(&trial.installation)?,
+        Action::Restart(section) => {
+            tracing::info!(section, "restarting the service");
+            services.restart(&section)?;
+        }
+        Action::DeleteReport(section) => remove_if_exists(&trial.health_file(&section))?,
+        Action::Observe => {
+            let observe = |section: &String| {
+                let json = fs::read(trial.health_file(section)).ok();
+                Ok(ServiceState {
+                    report: json.and_then(|json| serde_json::from_slice(&json).ok()),
+                    exits: services.exits(section)?,
+                })
+            };
+            let states: Result<_> = trial.sections.iter().map(observe).collect();
+            return states.map(Reply::Observed);
+        }
+        Action::Sleep(delay) => sleep(delay).await,
+    }
+    Ok(Reply::Done)
 }
 
 async fn supervise(state_dir: &Path, services: &impl Services) -> Result<()> {
-    let Some(mut trial) = Trial::read(state_dir)? else {
+    let Some(trial) = Trial::read(state_dir)? else {
         return Ok(());
     };
-    if trial.outcome == Outcome::Pending {
-        trial.outcome = match try_new_binary(&mut trial, services).await {
-            Ok(()) => Outcome::Succeeded,
-            Err(error) => Outcome::RollingBack(format!("{error:#}")),
-        };
-        if trial.outcome == Outcome::Succeeded {
-            tracing::info!(version = trial.version, "the new binary works");
-            return trial.write();
-        }
-        // A full disk must not prevent the rollback.
-        if let Err(error) = trial.write() {
-            tracing::warn!("cannot record the rollback: {error:#}");
-        }
-    }
-    if let Outcome::RollingBack(reason) = trial.outcome.clone() {
-        tracing::error!(reason, "rolling back to the previous binary");
-        restore_previous(&trial, services)?;
-        trial.outcome = Outcome::RolledBack(reason);
-        trial.write()?;
+    let started = Instant::now();
+    let mut supervisor = Supervisor::new(trial.clone());
+    let mut reply = Ok(Reply::Done);
+    while let Some(action) = supervisor.step(reply, started.elapsed())? {
+        reply = perform(action, &trial, services).await;
     }
     Ok(())
 }
@@ -203,9 +121,12 @@ pub async fn run(state_dir: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use std::cell::{Cell, RefCell};
+    use std::time::Duration;
 
     use super::*;
-    use crate::release::checksums::OWN_VERSION;
+    use crate::upgrade::release::checksums::OWN_VERSION;
+    use crate::upgrade::step::supervisor::MAX_ATTEMPTS;
+    use crate::upgrade::trial::Outcome;
 
     /// How the new binary behaves at a second after its start: its exits so far, and its report.
     type Behavior = fn(u64) -> (u32, Option<Result<()>>);

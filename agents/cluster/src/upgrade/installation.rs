@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use nix::unistd::{AccessFlags, access};
 
-use super::keys::{KEYS_FILE, ReleaseKeys};
+use super::release::keys::{KEYS_FILE, ReleaseKeys};
 use crate::host::files::read_text;
 use crate::host::paths::CONFIG_PATH;
 use crate::host::systemctl::quote_arg;
@@ -20,8 +20,8 @@ const PACKAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const PACKAGE_QUERIES: [(&str, &str); 2] = [("dpkg-query", "--search"), ("rpm", "-qf")];
 
 /// A binary, and the prefix of the services that run it.
-#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Installation {
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct Installation {
     pub(crate) prefix: PathBuf,
     pub(crate) binary: PathBuf,
 }

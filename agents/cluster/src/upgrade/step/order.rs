@@ -3,7 +3,7 @@
 
 use kontiki_proto::machine::MachineBinary;
 
-use crate::release::checksums::Release;
+use crate::upgrade::release::checksums::Release;
 
 /// Returns the machines that do not run the release and are not skipped.
 pub(super) fn outdated<'a>(
@@ -52,7 +52,7 @@ pub(super) mod tests {
     use kontiki_proto::machine::Binary;
 
     use super::*;
-    use crate::release::checksums::tests::checksums_of;
+    use crate::upgrade::release::checksums::tests::checksums_of;
 
     pub(in super::super) fn machine(role: &str, name: &str, version: &str) -> MachineBinary {
         MachineBinary {

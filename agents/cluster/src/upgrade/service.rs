@@ -5,24 +5,21 @@ use std::sync::Arc;
 use kontiki_base::Revision;
 use kontiki_base::kv::Consistency;
 use kontiki_proto::machine::turn::Phase;
-use kontiki_proto::machine::upgrade::State;
 use kontiki_proto::machine::upgrades_server::{Upgrades, UpgradesServer};
 use kontiki_proto::machine::{self as pb, Nothing, Upgrade};
-use prost::Message as _;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
 use super::archives::Archives;
-use super::coordinator::check_cluster;
-use super::record::{UpgradeRecord, is_active, open_turn, section_of, stop};
-use super::sickness::Sicknesses;
+use super::record::UpgradeRecord;
+use super::release::checksums::{Archive, CHUNK_BYTES, Release};
+use super::step::server::{self, MemberHealth, is_active, is_turn_of};
 use crate::lifecycle::caller::{MachineId, calling_machine, require_admin, user_name};
 use crate::lifecycle::data_format::current_format;
 use crate::lifecycle::membership::unavailable;
 use crate::lifecycle::records::{Stored, binary_key};
+use crate::lifecycle::sickness::{Sicknesses, find_sick_members};
 use crate::pki::certificate::random_bytes;
-use crate::release::checksums::{Archive, CHUNK_BYTES, Release};
-use crate::release::location::MAX_METADATA_BYTES;
 
 const MAX_REQUEST_BYTES: usize = 2 * CHUNK_BYTES as usize;
 /// The limit for what a machine can have stored with one request.
@@ -36,15 +33,11 @@ pub(super) struct UpgradesService {
     pub(super) unfit_members: Box<dyn Fn() -> Sicknesses + Send + Sync>,
 }
 
-fn invalid(error: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(format!("{error:#}"))
-}
-
 fn check_size(message: &impl prost::Message) -> Result<(), Status> {
     let is_small = message.encoded_len() <= MAX_REPORT_BYTES;
     is_small
         .then_some(())
-        .ok_or_else(|| invalid("the report is too large"))
+        .ok_or_else(|| Status::invalid_argument("the report is too large"))
 }
 
 /// Returns the archives that the servers keep for an upgrade.
@@ -74,35 +67,47 @@ impl UpgradesService {
         read.await.map_err(unavailable)
     }
 
-    /// Changes the upgrade with this ID. After a concurrent change, the client retries.
-    async fn update(&self, id: u64, change: impl FnOnce(&mut Upgrade)) -> Result<Upgrade, Status> {
-        let stored = self.latest().await?.filter(|stored| stored.value.id == id);
-        let stored =
-            stored.ok_or_else(|| Status::aborted("another upgrade has replaced this one"))?;
-        let mut upgrade = stored.value.clone();
-        change(&mut upgrade);
-        self.write_if_changed(&upgrade, &stored).await?;
-        Ok(upgrade)
+    /// Applies `request` to the `stored` upgrade. After a concurrent change, the client retries.
+    async fn handle(
+        &self,
+        stored: Option<Stored<Upgrade>>,
+        request: server::Request,
+    ) -> Result<Option<Upgrade>, Status> {
+        let before = stored.as_ref().map(|stored| &stored.value);
+        let after = server::step(before, request)?;
+        if let Some(changed) = after.as_ref().filter(|after| Some(*after) != before) {
+            let revision = stored.as_ref().map_or(Revision::ZERO, |it| it.revision);
+            let written = self.record.write(changed, revision);
+            written.await.map_err(unavailable)?;
+        }
+        Ok(after)
     }
 
-    async fn write_if_changed(
-        &self,
-        upgrade: &Upgrade,
-        stored: &Stored<Upgrade>,
-    ) -> Result<(), Status> {
-        if *upgrade == stored.value {
-            return Ok(());
-        }
-        let written = self.record.write(upgrade, stored.revision);
-        written.await.map_err(unavailable)
+    async fn handle_command(&self, request: server::Request) -> Result<Upgrade, Status> {
+        let upgrade = self.handle(self.latest().await?, request).await?;
+        upgrade.ok_or_else(|| Status::internal("the request has left no upgrade"))
     }
 
     async fn turn_of(&self, machine: &MachineId) -> Result<Option<Stored<Upgrade>>, Status> {
-        Ok(self.latest().await?.filter(|stored| {
-            open_turn(&stored.value).is_some_and(|turn| {
-                turn.name == machine.name && section_of(&turn.role) == machine.section
-            })
-        }))
+        let latest = self.latest().await?;
+        Ok(latest.filter(|stored| is_turn_of(&stored.value, machine.section, &machine.name)))
+    }
+
+    async fn observe_members(&self) -> Result<Vec<MemberHealth>, Status> {
+        let records = &self.record.records;
+        let membership = &records.0.membership;
+        let reachable = membership.reachable_members().await;
+        let (observed, _) = membership.observations(true).await;
+        let mut sick = find_sick_members(&observed, (self.unfit_members)());
+        let servers = records.servers().await.map_err(unavailable)?;
+        let members = membership.members().into_iter().map(|member| MemberHealth {
+            is_reachable: reachable.contains(&member.id),
+            is_learner: member.learner,
+            sickness: sick.remove(&member.id),
+            is_stopping: servers.iter().any(|s| s.stopped && s.name == member.name),
+            name: member.name,
+        });
+        Ok(members.collect())
     }
 
     async fn status(&self, upgrade: Option<Upgrade>) -> Result<pb::UpgradeStatus, Status> {
@@ -135,43 +140,14 @@ impl Upgrades for UpgradesService {
     async fn create_upgrade(&self, request: Request<pb::UpgradeSpec>) -> RpcResult<Upgrade> {
         let user = user_name(&request).unwrap_or_default();
         let spec = require_admin(request)?;
-        if spec.encoded_len() as u64 > 4 * MAX_METADATA_BYTES || spec.timeout_seconds == 0 {
-            return Err(invalid("the upgrade is too large, or has no timeout"));
-        }
-        let release = Release::parse(&spec.checksums).map_err(invalid)?;
-        let latest = self.latest().await?;
-        if let Some(active) = latest
-            .as_ref()
-            .map(|stored| &stored.value)
-            .filter(|u| is_active(u))
-        {
-            return if active.spec.as_ref() == Some(&spec) {
-                Ok(Response::new(active.clone()))
-            } else {
-                Err(Status::already_exists(super::record::describe_conflict(
-                    active,
-                )))
-            };
-        }
         let id = random_bytes().map_err(|error| Status::internal(error.to_string()))?;
-        let upgrade = Upgrade {
-            id: u64::from_be_bytes(id),
-            spec: Some(spec),
-            version: release.version.to_string(),
-            user,
-            state: State::Uploading.into(),
-            ..Upgrade::default()
-        };
-        let revision = latest.map_or(Revision::ZERO, |stored| stored.revision);
-        self.record
-            .write(&upgrade, revision)
-            .await
-            .map_err(unavailable)?;
-        tracing::info!(
-            version = upgrade.version,
-            user = upgrade.user,
-            "created an upgrade"
-        );
+        let id = u64::from_be_bytes(id);
+        let create = server::Request::Create { id, user, spec };
+        let upgrade = self.handle_command(create).await?;
+        if upgrade.id == id {
+            let Upgrade { version, user, .. } = &upgrade;
+            tracing::info!(version, user, "created an upgrade");
+        }
         Ok(Response::new(upgrade))
     }
 
@@ -189,25 +165,16 @@ impl Upgrades for UpgradesService {
     }
 
     async fn start_upgrade(&self, request: Request<pb::UpgradeId>) -> RpcResult<Nothing> {
-        let start = |upgrade: &mut Upgrade| {
-            if upgrade.state() == State::Uploading {
-                upgrade.set_state(State::Running);
-            }
-        };
-        self.update(require_admin(request)?.id, start).await?;
+        let id = require_admin(request)?.id;
+        self.handle_command(server::Request::Start { id }).await?;
         Ok(Response::new(Nothing {}))
     }
 
     async fn cancel_upgrade(&self, request: Request<pb::UpgradeId>) -> RpcResult<Upgrade> {
         let user = user_name(&request).unwrap_or_default();
-        let cancel = |upgrade: &mut Upgrade| {
-            if is_active(upgrade) {
-                stop(upgrade, format!("{user} cancelled it"));
-            }
-        };
-        self.update(require_admin(request)?.id, cancel)
-            .await
-            .map(Response::new)
+        let id = require_admin(request)?.id;
+        let cancel = server::Request::Cancel { id, user };
+        self.handle_command(cancel).await.map(Response::new)
     }
 
     async fn report_binary(&self, request: Request<pb::Binary>) -> RpcResult<Nothing> {
@@ -234,35 +201,18 @@ impl Upgrades for UpgradesService {
         let report = request.into_inner();
         check_size(&report)?;
         let stored = self.turn_of(&machine).await?;
-        let Some(stored) = stored.filter(|stored| stored.value.id == report.id) else {
-            return self.status(None).await.map(Response::new);
+        let members = match report.phase() {
+            Phase::Restarting if stored.is_some() => self.observe_members().await?,
+            _ => Vec::new(),
         };
-        let mut upgrade = stored.value.clone();
-        let mut phase = report.phase();
-        // The administrator's terminal shows this text.
-        let mut detail = report.detail.replace(char::is_control, " ");
-        match phase {
-            Phase::Restarting => {
-                if let Err(problem) =
-                    check_cluster(&self.record.records, (self.unfit_members)()).await
-                {
-                    phase = Phase::Waiting;
-                    detail = format!("{problem:#}");
-                }
-            }
-            Phase::Succeeded => {
-                upgrade.upgraded += 1;
-                upgrade.remaining = upgrade.remaining.saturating_sub(1);
-            }
-            Phase::Failed => stop(&mut upgrade, format!("{} failed: {detail}", machine.name)),
-            Phase::Unspecified | Phase::Downloading | Phase::Waiting => {}
-        }
-        if let Some(turn) = &mut upgrade.turn {
-            turn.set_phase(phase);
-            turn.detail = detail;
-        }
-        self.write_if_changed(&upgrade, &stored).await?;
-        self.status(Some(upgrade)).await.map(Response::new)
+        let progress = server::Request::Progress {
+            section: machine.section,
+            name: machine.name,
+            report,
+            members,
+        };
+        let upgrade = self.handle(stored, progress).await?;
+        self.status(upgrade).await.map(Response::new)
     }
 
     async fn download_archive(

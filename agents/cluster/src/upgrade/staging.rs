@@ -12,8 +12,8 @@ use kontiki_base::format::MAX_SUPPORTED_FORMAT;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
-use super::checksums::OWN_VERSION;
 use super::installation::Installation;
+use super::release::checksums::OWN_VERSION;
 use crate::host::paths::CONFIG_PATH;
 
 /// The path of the binary in a release's archive.
@@ -27,9 +27,9 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Inspection {
-    version: String,
+    pub version: String,
     /// The newest data format that the binary reads.
-    max_format: u32,
+    pub max_format: u32,
 }
 
 impl Inspection {
@@ -115,10 +115,6 @@ async fn inspect(binary: &Path, config: &Path) -> Result<Inspection> {
         .with_context(|| format!("it has not responded within {INSPECT_TIMEOUT:?}"))??;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
-        !stderr.contains("unrecognized subcommand"),
-        "its version predates `kontiki upgrade apply`: follow `kontiki upgrade plan`"
-    );
-    ensure!(
         output.status.success(),
         "it has failed ({}) {}",
         output.status,
@@ -180,7 +176,6 @@ mod tests {
         let reports = r#"echo '{"version": "1.0.0", "maxFormat": 2, "later": 1}'"#;
         let inspection = stage_script(BINARY_IN_ARCHIVE, reports).await.unwrap();
         inspection.check("1.0.0", 2).unwrap();
-        let earlier = "echo 'error: unrecognized subcommand' >&2; exit 2";
         for (result, expected) in [
             (inspection.check("1.0.0", 3), "reads only up to format 2"),
             (inspection.check("1.0.1", 1), "contains version 1.0.0"),
@@ -193,10 +188,6 @@ mod tests {
                     .await
                     .map(drop),
                 "SIGKILL",
-            ),
-            (
-                stage_script(BINARY_IN_ARCHIVE, earlier).await.map(drop),
-                "predates",
             ),
             (check_free_space(Path::new("/"), u64::MAX), "too full"),
         ] {

@@ -16,9 +16,9 @@ use crate::client::network::load_saved;
 use crate::config::file::{ConfigFile, Settings};
 use crate::host::paths::{CONFIG_PATH, STORE_DIR, default_prefix};
 use crate::host::systemctl::systemctl;
-use crate::release::installation::Installation;
-use crate::release::keys::KEYS_FILE;
-use crate::release::trial;
+use crate::upgrade::installation::Installation;
+use crate::upgrade::release::keys::KEYS_FILE;
+use crate::upgrade::trial;
 
 /// What Kontiki creates in a data directory. A trailing `*` matches any suffix. In a directory that
 /// the user chose, nothing else is removed.

@@ -12,9 +12,9 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
+use super::release::checksums::{Archive, CHUNK_BYTES};
 use crate::backup::progress::ProgressDisplay;
 use crate::client::machines::{FailoverClient, TRANSFER_BURST};
-use crate::release::checksums::{Archive, CHUNK_BYTES};
 
 /// Sends chunks for a few seconds. Returns the number of bytes that the server has, and whether it
 /// has discarded a damaged copy.

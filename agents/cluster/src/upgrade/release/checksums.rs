@@ -18,10 +18,10 @@ pub(crate) fn own_platform() -> String {
 
 /// The file `kontiki-VERSION-PLATFORM.tar.gz`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Archive {
-    pub(crate) name: String,
-    pub(crate) platform: String,
-    pub(crate) sha256: String,
+pub struct Archive {
+    pub name: String,
+    pub platform: String,
+    pub sha256: String,
 }
 
 #[derive(Debug)]

@@ -1,0 +1,239 @@
+//! `kontiki upgrade apply`: checks the cluster, starts the upgrade, and follows it. The command may
+//! be interrupted at any point, and continues when it is repeated.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use kontiki_proto::machine::turn::Phase;
+use kontiki_proto::machine::upgrade::State;
+use kontiki_proto::machine::{
+    ListResponse, MachineBinary, Turn, Upgrade, UpgradeSpec, UpgradeStatus,
+};
+
+use super::server::{describe_conflict, is_active};
+use super::{order, preflight};
+use crate::upgrade::plan;
+use crate::upgrade::release::checksums::{Archive, Release};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The only server of a cluster can be away for a whole failed trial, and its rollback.
+const MAX_OUTAGE: Duration = Duration::from_secs(900);
+
+/// The reply to an action is [`Reply::Done`] unless it names another.
+#[derive(Debug)]
+pub enum Action {
+    /// Replies with [`Reply::Status`], which lists the machines.
+    GetStatus,
+    /// Replies with [`Reply::Cluster`].
+    ListCluster,
+    Print(String),
+    /// Reads an archive of the release, and verifies its checksum.
+    Fetch(Archive),
+    /// Replies with [`Reply::Created`].
+    Create(UpgradeSpec),
+    Upload(Archive),
+    Start(u64),
+    /// Replies with [`Reply::Polled`].
+    Poll,
+    Sleep(Duration),
+}
+
+#[derive(Debug)]
+pub enum Reply {
+    Done,
+    Status(Box<UpgradeStatus>),
+    Cluster {
+        cluster: ListResponse,
+        /// The version of Kontiki that each ready node runs, which is empty for a kubelet.
+        nodes: BTreeMap<String, String>,
+    },
+    /// The ID of the upgrade.
+    Created(u64),
+    /// The latest upgrade.
+    Polled(Option<Box<Upgrade>>),
+}
+
+/// Returns a line about the current machine.
+pub(crate) fn describe_turn(upgrade: &Upgrade) -> Option<String> {
+    let turn = upgrade.turn.as_ref()?;
+    let activity = match turn.phase() {
+        Phase::Unspecified | Phase::Downloading => "downloading",
+        Phase::Waiting if turn.detail.is_empty() => "verified",
+        Phase::Waiting => "waiting:",
+        Phase::Restarting => "restarting",
+        Phase::Succeeded | Phase::Failed => return None,
+    };
+    let number = upgrade.upgraded + 1;
+    let total = upgrade.upgraded + upgrade.remaining;
+    let Turn {
+        role, name, detail, ..
+    } = turn;
+    Some(
+        format!("[{number}/{total}] {role} {name}: {activity} {detail}")
+            .trim_end()
+            .into(),
+    )
+}
+
+pub struct Apply {
+    spec: UpgradeSpec,
+    release: Release,
+    /// The next actions. When none is left, the command polls.
+    planned: VecDeque<Action>,
+    machines: Vec<MachineBinary>,
+    /// The archives that the outdated machines need.
+    archives: Vec<Archive>,
+    id: u64,
+    /// `None` until the command follows the upgrade.
+    last_response: Option<Duration>,
+    last_line: Option<String>,
+}
+
+impl Apply {
+    pub fn new(spec: UpgradeSpec) -> Result<Self> {
+        Ok(Self {
+            release: Release::parse(&spec.checksums)?,
+            spec,
+            planned: VecDeque::from([Action::GetStatus]),
+            machines: Vec::new(),
+            archives: Vec::new(),
+            id: 0,
+            last_response: None,
+            last_line: None,
+        })
+    }
+
+    /// Takes the result of the previous action, or at first [`Reply::Done`], and returns the next, or
+    /// the upgrade once it is over. `now` is the time on a monotonic clock.
+    pub fn step(
+        &mut self,
+        reply: Result<Reply>,
+        now: Duration,
+    ) -> Result<ControlFlow<Upgrade, Action>> {
+        match reply {
+            Ok(Reply::Done) => {}
+            Ok(Reply::Status(status)) => self.begin(*status)?,
+            Ok(Reply::Cluster { cluster, nodes }) => {
+                self.check(&cluster, &nodes)?;
+                self.create()?;
+            }
+            Ok(Reply::Created(id)) => self.start(id),
+            Ok(Reply::Polled(upgrade)) => {
+                let upgrade = upgrade.filter(|upgrade| upgrade.id == self.id);
+                let upgrade = upgrade.context("another upgrade has replaced this one")?;
+                if !is_active(&upgrade) {
+                    return Ok(ControlFlow::Break(*upgrade));
+                }
+                self.last_response = Some(now);
+                self.show(describe_turn(&upgrade));
+            }
+            Err(error) => match self.last_response {
+                None => return Err(error),
+                Some(at) if now - at > MAX_OUTAGE => {
+                    return Err(error.context(
+                        "cannot follow the upgrade, which continues on the servers; see `kontiki \
+                         upgrade status`",
+                    ));
+                }
+                Some(_) => self.show(Some("waiting for a server to respond".into())),
+            },
+        }
+        let action = self.planned.pop_front().unwrap_or_else(|| {
+            self.last_response.get_or_insert(now);
+            Action::Poll
+        });
+        Ok(ControlFlow::Continue(action))
+    }
+
+    fn print(&mut self, line: String) {
+        self.planned.push_back(Action::Print(line));
+    }
+
+    fn begin(&mut self, status: UpgradeStatus) -> Result<()> {
+        if let Some(active) = status.upgrade.filter(is_active) {
+            if active.spec.as_ref() != Some(&self.spec) {
+                bail!("{}", describe_conflict(&active));
+            }
+            let Upgrade { version, user, .. } = &active;
+            self.print(format!(
+                "continuing the upgrade to {version} that {user} started"
+            ));
+            if active.state() == State::Running {
+                self.id = active.id;
+                return Ok(());
+            }
+        }
+        self.machines = status.machines;
+        self.planned.push_back(Action::ListCluster);
+        Ok(())
+    }
+
+    /// Checks the cluster and its machines for a new upgrade.
+    fn check(&mut self, cluster: &ListResponse, nodes: &BTreeMap<String, String>) -> Result<()> {
+        plan::check_members(cluster, &self.release.version.to_string(), &plan::INSTALLED)?;
+        let members = plan::upgrade_order(cluster);
+        // A machine that was rolled back by hand has left the report of its later version.
+        for machine in &mut self.machines {
+            let member = members.iter().find(|(name, _)| *name == machine.name);
+            machine.binary.take_if(|binary| {
+                if machine.role == "agent" {
+                    let version = nodes.get(&machine.name);
+                    version.is_some_and(|version| *version != binary.version)
+                } else {
+                    member.is_none_or(|(_, member)| member.version != binary.version)
+                }
+            });
+        }
+        let ready = nodes.keys().cloned().collect();
+        preflight::check(&self.machines, &ready, &self.spec, &self.release)?;
+        let is_skipped =
+            |m: &&MachineBinary| m.role == "server" && self.spec.skip.contains(&m.name);
+        if let Some(server) = self.machines.iter().find(is_skipped) {
+            self.print(format!(
+                "warning: no node may stay newer than a server, so upgrade {} soon",
+                server.name
+            ));
+        }
+        if let Some(warning) = plan::outage_warning(members.len()) {
+            self.print(warning.into());
+        }
+        Ok(())
+    }
+
+    fn create(&mut self) -> Result<()> {
+        let outdated = order::outdated(&self.machines, &self.release, &self.spec.skip);
+        let binaries = outdated
+            .iter()
+            .filter_map(|machine| machine.binary.as_ref());
+        for platform in BTreeSet::from_iter(binaries.map(|binary| &binary.platform)) {
+            let archive = self.release.archive_for(platform)?;
+            self.planned.extend([
+                Action::Print(format!("reading {}", archive.name)),
+                Action::Fetch(archive.clone()),
+            ]);
+            self.archives.push(archive.clone());
+        }
+        self.planned.push_back(Action::Create(self.spec.clone()));
+        Ok(())
+    }
+
+    fn start(&mut self, id: u64) {
+        self.id = id;
+        for archive in std::mem::take(&mut self.archives) {
+            self.print(format!("uploading {} to the servers", archive.name));
+            self.planned.push_back(Action::Upload(archive));
+        }
+        self.planned.push_back(Action::Start(id));
+    }
+
+    /// Prints `line` if it is new, and waits for the next poll.
+    fn show(&mut self, line: Option<String>) {
+        if let Some(line) = line.filter(|line| self.last_line.as_ref() != Some(line)) {
+            self.last_line = Some(line.clone());
+            self.print(line);
+        }
+        self.planned.push_back(Action::Sleep(POLL_INTERVAL));
+    }
+}
