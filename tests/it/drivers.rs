@@ -90,11 +90,7 @@ impl Drop for BackingStore {
 /// Returns the manifest of the driver's pod on `node`. The pod uses the host's libraries and
 /// `mount` binary.
 pub(crate) fn csi_driver_pod(node: &str, store: &Path) -> String {
-    csi_driver_pod_in(Path::new("/var/lib/kubelet"), node, store)
-}
-
-/// Like [`csi_driver_pod`], for an agent whose root directory is `node_dir`.
-pub(crate) fn csi_driver_pod_in(node_dir: &Path, node: &str, store: &Path) -> String {
+    let node_dir = Path::new("/var/lib/kubelet");
     let binary = env!("CARGO_BIN_EXE_csi-driver");
     let shared = ["pods", "plugins"].map(|dir| (node_dir.join(dir), "Bidirectional", false));
     let private =

@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade from an earlier version, and a rollback, one process at a time while
+//! Tests a rolling upgrade from the last release, and a rollback, one process at a time while
 //! clients write and watch, and while real containers run. The submodules test installed clusters.
 //!
 //! `KONTIKI_EARLIER=FILE cargo nextest run --run-ignored only upgrade:: --no-capture`
@@ -7,6 +7,7 @@
 
 mod apply;
 mod site;
+mod versions;
 mod witness;
 
 use std::collections::BTreeSet;
@@ -29,7 +30,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::containers::CriCluster;
-use crate::drivers::{CSI_MANIFESTS, csi_driver_pod_in};
+use crate::drivers::{CSI_MANIFESTS, csi_driver_pod};
 use crate::guards::admin_client;
 
 const CLIENTS: usize = 50;
@@ -128,16 +129,6 @@ fn earlier_binary() -> PathBuf {
         .into()
 }
 
-/// `kontiki up` of 0.2.0 does not mount a node's directory at the kubelet's path.
-fn agent_root_dir(cluster: &Cluster, node: &str) -> PathBuf {
-    let version = Command::new(earlier_binary()).arg("--version").output();
-    if version.unwrap().stdout.starts_with(b"kontiki 0.2.") {
-        cluster.file(node)
-    } else {
-        "/var/lib/kubelet".into()
-    }
-}
-
 /// Stops a process, which `kontiki up` restarts with the installed binary. Returns its old PID.
 fn restart(cluster: &Cluster, group: &str, index: usize) -> i64 {
     let pid = || cluster.state()[group][index]["pid"].as_i64().unwrap();
@@ -171,7 +162,7 @@ fn rolling_restart(cluster: &Cluster, group: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a build of an earlier version"]
+#[ignore = "needs a build of the last release"]
 async fn rolling_upgrade_and_rollback_lose_no_writes_or_events() {
     let earlier_binary = earlier_binary();
     let dir = tempfile::tempdir().unwrap();
@@ -279,7 +270,7 @@ fn run_workloads(cluster: &CriCluster, prefix: &str, resource_field_ref: &Value)
 }
 
 #[test]
-#[ignore = "needs a build of an earlier version"]
+#[ignore = "needs a build of the last release"]
 fn upgrade_restarts_no_container_and_keeps_csi_volumes() {
     let [dir, disks] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let target = dir.path().join("kontiki");
@@ -288,8 +279,7 @@ fn upgrade_restarts_no_container_and_keeps_csi_volumes() {
         return;
     };
     cluster.apply(CSI_MANIFESTS);
-    let root_dir = agent_root_dir(&cluster.0, "node-1");
-    cluster.apply(&csi_driver_pod_in(&root_dir, "node-1", disks.path()));
+    cluster.apply(&csi_driver_pod("node-1", disks.path()));
     run_workloads(&cluster, "old", &json!({"resource": "limits.memory"}));
     cluster.kubectl("exec old-statefulset-0 -- /demo write /data/f kept");
     let old_containers = || {

@@ -31,6 +31,7 @@ use kontiki_cluster::lifecycle::installed::InstalledServer;
 use kontiki_cluster::lifecycle::{cluster_key, data_format, network, supersession};
 use kontiki_cluster::migrations::restrict_access;
 use kontiki_cluster::store::config::member_config;
+use kontiki_cluster::upgrade::versions::check_peers;
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_control::cluster_state::Settings;
 use kontiki_proto::env::{SystemEnv, terminated, watch_termination};
@@ -124,10 +125,10 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
     let member = async {
         // Remembers a signal that arrives between two phases of the startup.
         let termination = watch_termination();
-        let format_ready = wait_for_format(&args, installed.as_ref(), &store).await;
-        if !matches!(format_ready, Ok(true)) {
+        let is_ready = wait_for_cluster(&args, installed.as_ref(), &store).await;
+        if !matches!(is_ready, Ok(true)) {
             monitor.shut_down_with(store).await;
-            return format_ready.map(drop);
+            return is_ready.map(drop);
         }
         let known_network = installed
             .as_ref()
@@ -157,19 +158,23 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
     }
 }
 
-/// Waits until the cluster has the data format that this server writes. Returns false if the
-/// process is terminated first.
-async fn wait_for_format(
+/// Fails if another member is too old, and waits until the cluster has the data format that this
+/// server writes. Returns false if the process is terminated first.
+async fn wait_for_cluster(
     args: &ServerArgs,
     installed: Option<&InstalledServer>,
     store: &StoreHandle,
 ) -> Result<bool> {
     let for_cluster_key = installed.map_or(0, InstalledServer::required_format);
     let needed = args.security.required_format().max(for_cluster_key);
+    let ready = async {
+        let checked = check_peers(store.service()).await;
+        checked
+            .context("cannot start beside the other members; start the previous binary again")?;
+        data_format::wait_for_format(store.service(), needed).await
+    };
     tokio::select! {
-        format_ready = data_format::wait_for_format(store.service(), needed) => {
-            format_ready.map(|()| true)
-        }
+        ready = Box::pin(ready) => ready.map(|()| true),
         reason = wait_for_failure(store) => Err(anyhow::anyhow!("the store stopped: {reason}")),
         () = terminated() => Ok(false),
     }

@@ -99,7 +99,7 @@ fn every_obstacle_has_a_clear_outcome() {
     assert!(denied.contains("permission denied"), "{denied}");
 
     // The node comes first in a downgrade.
-    site.run(ADMIN, "make-release /mnt/ancient 0.0.1 false 0");
+    site.run(ADMIN, "make-release /mnt/ancient 0.4.0 false 0");
     site.fails_with(
         "kontiki upgrade apply /mnt/ancient",
         "add --allow-downgrade",
@@ -107,7 +107,7 @@ fn every_obstacle_has_a_clear_outcome() {
     let downgrade = "kontiki upgrade apply /mnt/ancient --allow-downgrade";
     site.fails_with(
         downgrade,
-        "w1 failed: the cluster's data has format 4, but version 0.0.1",
+        "w1 failed: the cluster's data has format 4, but version 0.4.0",
     );
     site.run("w1", "mount -o remount,size=200m /var/lib");
     site.fails_with(downgrade, "the disk is too full");
@@ -119,7 +119,7 @@ fn every_obstacle_has_a_clear_outcome() {
     site.wait(ADMIN, "kontiki upgrade status | grep 'is running'");
     site.fails_with(
         "kontiki upgrade apply /mnt/crash",
-        "has already started an upgrade to 0.0.1",
+        "has already started an upgrade to 0.4.0",
     );
     site.run("c1", "truncate -s -1 /var/lib/kontiki/server/releases/*");
     site.run("w1", "nft delete table t");

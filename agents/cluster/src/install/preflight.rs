@@ -12,6 +12,7 @@ use crate::client::network::from_description;
 use crate::config::network::join_list;
 use crate::doctor::network::ADVERTISE_HINT;
 use crate::doctor::report::{Finding, Severity};
+use crate::upgrade::versions::predates_oldest_peer;
 
 /// A server that has just started is asked again this often, and this far apart.
 const DESCRIBE_ATTEMPTS: u32 = 50;
@@ -33,7 +34,11 @@ pub(super) async fn describe_cluster(
     client: &mut FailoverClient,
 ) -> Result<(Description, ClusterNetwork)> {
     for _ in 0..DESCRIBE_ATTEMPTS {
-        let (_, description) = client.describe().await.map_err(with_advertise_hint)?;
+        let (url, description) = client.describe().await.map_err(with_advertise_hint)?;
+        // Epochs came with the oldest supported version.
+        if description.epoch.is_none() {
+            return Err(predates_oldest_peer(&url));
+        }
         if let Some(network) = from_description(&description)? {
             return Ok((description, network));
         }

@@ -55,7 +55,7 @@ pub(crate) const BINARIES_PREFIX: &str = "/kontiki/binaries/";
 pub struct ServerRecord {
     /// Advertised address of the API server. `None` for a witness.
     pub api: Option<SocketAddr>,
-    pub(super) version: String,
+    pub(crate) version: String,
     /// The server began a graceful shutdown and has not restarted since.
     pub stopped: bool,
     /// The CA rotation step that all of its listeners have applied.

@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use super::release::location::Location;
 use super::step::apply::{Action, Apply, Reply, describe_turn};
 use super::step::server::is_active;
-use super::upload;
+use super::{upload, versions};
 use crate::cli::{OutputArgs, format_table};
 use crate::client::machines::{FailoverClient, connect};
 use crate::client::select::KubeArgs;
@@ -63,9 +63,9 @@ async fn get_upgrade(
     with_machines: bool,
 ) -> Result<pb::UpgradeStatus> {
     let explain = |status: Status| match status.code() {
-        Code::Unimplemented => Status::failed_precondition(
-            "a server's version predates this command: follow `kontiki upgrade plan` once",
-        ),
+        Code::Unimplemented => {
+            Status::failed_precondition(versions::predates_oldest_peer("a server").to_string())
+        }
         _ => status,
     };
     let request = pb::GetUpgradeRequest { with_machines };

@@ -10,6 +10,7 @@
 //! - `installation`: the binary and the units of this machine.
 //! - `staging`: unpacks and checks a new binary.
 //! - `trial`: the state on disk while a new binary has to prove that it works.
+//! - `versions`: the oldest version with which this one can share a cluster.
 //! - `plan`: `kontiki upgrade plan`, the steps of an upgrade by hand.
 //! - `supervisor`, `updater`: a machine's part.
 //! - `record`: the upgrade and the machines' binaries in the store.
@@ -34,6 +35,7 @@ pub mod supervisor;
 pub mod trial;
 mod updater;
 mod upload;
+pub mod versions;
 
 pub use member::MemberUpgrades;
 pub use node::NodeUpgrades;

@@ -6,6 +6,7 @@ use kontiki_base::ids::MemberId;
 use kontiki_proto::machine::{ListResponse, Machine, Member};
 use kontiki_store::snapshot::fetch::RemoteStore;
 
+use super::versions;
 use crate::lifecycle::data_format::ensure_readable;
 use crate::lifecycle::membership::has_quorum_without;
 use crate::lifecycle::sickness::{Sicknesses, find_sick_members};
@@ -35,21 +36,18 @@ pub async fn list_members(remote: &RemoteStore) -> Result<ListResponse> {
     let (members, leader, format) =
         crate::client::members::fetch_members_and_key(remote, FORMAT_KEY).await?;
     let (observed, _) = crate::client::elections::collect_observations(remote).await?;
+    versions::check_observed(&observed)?;
     let mut sick = find_sick_members(&observed, Sicknesses::new());
     let machines = members.into_iter().map(|member| {
         let observed = observed
             .iter()
             .find(|observed| observed.member_id == member.id);
-        let version = observed.map_or("", |observed| match &observed.vitals {
-            Some(vitals) => &vitals.version,
-            None if observed.format == 0 => "0.1.0",
-            None => "",
-        });
+        let vitals = observed.and_then(|observed| observed.vitals.as_ref());
         let state = Member {
             votes: !member.is_learner,
             answers: observed.is_some(),
             leads: member.id == leader,
-            version: version.into(),
+            version: vitals.map(|it| it.version.clone()).unwrap_or_default(),
             problem: sick.remove(&MemberId::new(member.id)).unwrap_or_default(),
         };
         Machine {
@@ -92,6 +90,11 @@ pub(super) fn check_members(
     instructions: &Instructions,
 ) -> Result<()> {
     let members = upgrade_order(cluster);
+    versions::check(
+        members
+            .iter()
+            .map(|(name, member)| (*name, member.version.as_str())),
+    )?;
     let mut blockers = Vec::new();
     if !members.iter().any(|(_, member)| member.leads) {
         blockers.push("the cluster has no leader".to_owned());
@@ -184,7 +187,7 @@ mod tests {
                 votes: true,
                 answers: true,
                 leads: name == "a",
-                version: "0.1.0".into(),
+                version: "0.4.0".into(),
                 problem: String::new(),
             };
             let mut machines = ["a", "b", "c"].map(|name| Machine {
@@ -199,20 +202,21 @@ mod tests {
                     format: INITIAL_FORMAT,
                     warnings: Vec::new(),
                 },
-                "0.3.1",
+                "0.6.1",
                 &INSTALLED,
             )
             .unwrap_or_else(|error| error.to_string())
         };
         assert!(
-            plan_with(|_| {}, 3).contains("3. a (runs 0.1.0, leader)")
+            plan_with(|_| {}, 3).contains("3. a (runs 0.4.0, leader)")
                 && !plan_with(|_| {}, 3).contains("API is unavailable")
         );
         assert!(plan_with(|_| {}, 2).contains("API is unavailable"));
-        assert!(plan_with(|a| a.version = "0.3.1".into(), 3).contains("is ready"));
-        assert!(plan_with(|a| a.version = "0.3.0".into(), 3).contains("is ready"));
-        assert!(plan_with(|a| a.version = "0.1.1".into(), 3).contains("is ready"));
-        assert!(plan_with(|a| a.version = "0.2.0".into(), 3).contains("versions 0.1.0 and 0.2.0"));
+        assert!(plan_with(|a| a.version = "0.6.1".into(), 3).contains("is ready"));
+        assert!(plan_with(|a| a.version = "0.6.0".into(), 3).contains("is ready"));
+        assert!(plan_with(|a| a.version = "0.4.1".into(), 3).contains("is ready"));
+        assert!(plan_with(|a| a.version = "0.5.0".into(), 3).contains("versions 0.4.0 and 0.5.0"));
+        assert!(plan_with(|a| a.version = "0.3.0".into(), 3).starts_with("a runs 0.3.0, and"));
         assert!(plan_with(|a| a.problem = "hangs".into(), 3).contains("a hangs: see"));
         assert!(plan_with(|a| a.answers = false, 3).contains("a is unreachable"));
         assert!(plan_with(|a| a.leads = false, 3).contains("no leader"));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_proto::machine::turn::Phase;
 use kontiki_proto::machine::upgrade::State;
 use kontiki_proto::machine::{
@@ -14,8 +14,9 @@ use kontiki_proto::machine::{
 
 use super::server::{describe_conflict, is_active};
 use super::{order, preflight};
-use crate::upgrade::plan;
 use crate::upgrade::release::checksums::{Archive, Release};
+use crate::upgrade::versions::OLDEST_PEER;
+use crate::upgrade::{plan, versions};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The only server of a cluster can be away for a whole failed trial, and its rollback.
@@ -93,8 +94,15 @@ pub struct Apply {
 
 impl Apply {
     pub fn new(spec: UpgradeSpec) -> Result<Self> {
+        let release = Release::parse(&spec.checksums)?;
+        ensure!(
+            release.version >= OLDEST_PEER,
+            "cannot go back to {}, because a running cluster can be rolled back only to \
+             {OLDEST_PEER} or later. Nothing was changed. Restore a backup of that version instead",
+            release.version
+        );
         Ok(Self {
-            release: Release::parse(&spec.checksums)?,
+            release,
             spec,
             planned: VecDeque::from([Action::GetStatus]),
             machines: Vec::new(),
@@ -173,6 +181,12 @@ impl Apply {
     /// Checks the cluster and its machines for a new upgrade.
     fn check(&mut self, cluster: &ListResponse, nodes: &BTreeMap<String, String>) -> Result<()> {
         plan::check_members(cluster, &self.release.version.to_string(), &plan::INSTALLED)?;
+        // This includes the skipped nodes, which would be left with servers that are too new.
+        versions::check(
+            nodes
+                .iter()
+                .map(|(name, version)| (name.as_str(), version.as_str())),
+        )?;
         let members = plan::upgrade_order(cluster);
         // A machine that was rolled back by hand has left the report of its later version.
         for machine in &mut self.machines {
@@ -235,5 +249,64 @@ impl Apply {
             self.print(line);
         }
         self.planned.push_back(Action::Sleep(POLL_INTERVAL));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_proto::machine::{Machine, Member};
+
+    use super::*;
+    use crate::upgrade::release::checksums::tests::checksums_of;
+
+    /// Returns the error with which the command ends before it has changed anything.
+    fn refusal(release: &str, server: &str, node: &str) -> String {
+        let run = || {
+            let mut apply = Apply::new(UpgradeSpec {
+                checksums: checksums_of(&[&format!("kontiki-{release}-linux-x86_64.tar.gz")]),
+                skip: vec!["w1".into()],
+                ..UpgradeSpec::default()
+            })?;
+            let member = Machine {
+                name: "c1".into(),
+                member: Some(Member {
+                    votes: true,
+                    leads: true,
+                    answers: true,
+                    version: server.into(),
+                    ..Member::default()
+                }),
+                ..Machine::default()
+            };
+            let cluster = Reply::Cluster {
+                cluster: ListResponse {
+                    machines: vec![member],
+                    ..ListResponse::default()
+                },
+                nodes: [("w1".into(), node.into())].into(),
+            };
+            let replies = [Reply::Done, Reply::Status(Box::default()), cluster];
+            replies
+                .into_iter()
+                .try_for_each(|reply| apply.step(Ok(reply), Duration::ZERO).map(drop))
+        };
+        run().unwrap_err().to_string()
+    }
+
+    #[test]
+    fn versions_before_the_oldest_peer_are_refused_with_cause_and_remedy() {
+        for (error, cause) in [
+            (refusal("0.5.0", "0.3.0", "0.4.0"), "c1 runs 0.3.0"),
+            (refusal("0.5.0", "0.4.0", "0.3.0"), "w1 runs 0.3.0"),
+            (
+                refusal("0.3.0", "0.5.0", "0.5.0"),
+                "cannot go back to 0.3.0",
+            ),
+        ] {
+            assert!(
+                error.starts_with(cause) && error.contains("backup"),
+                "{error}"
+            );
+        }
     }
 }

@@ -12,11 +12,11 @@ use crate::upgrade::release::keys::ReleaseKeys;
 
 /// Machines with the same problem are listed together, up to this many.
 const MAX_NAMES: usize = 10;
-const EARLIER_VERSION: &str = "it has not reported its binary, so it is down or its version \
-    predates this command: upgrade it once by hand (see `kontiki upgrade plan`)";
+const NOT_REPORTED: &str = "it has not reported its binary, so it is down or runs a version \
+    before 0.4.0: start it, or upgrade it to 0.4.0 by hand";
 
 fn check_machine(machine: &MachineBinary, spec: &UpgradeSpec, release: &Release) -> Result<()> {
-    let binary = machine.binary.as_ref().context(EARLIER_VERSION)?;
+    let binary = machine.binary.as_ref().context(NOT_REPORTED)?;
     ensure!(binary.obstacle.is_empty(), "{}", binary.obstacle);
     ensure!(
         ReleaseKeys::parse(&binary.release_keys)?.have_signed(&spec.checksums, &spec.signature),
@@ -59,7 +59,7 @@ pub(super) fn check(
         );
         // It could become the leader, and would hand out no turns.
         if named().any(|machine| machine.role != "agent" && machine.binary.is_none()) {
-            bail!("cannot skip the member {name}: {EARLIER_VERSION}");
+            bail!("cannot skip the member {name}: {NOT_REPORTED}");
         }
     }
     for machine in order::outdated(machines, release, &spec.skip) {

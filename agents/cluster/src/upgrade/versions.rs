@@ -1,0 +1,112 @@
+//! The oldest version with which this one can share a cluster.
+//!
+//! The limit is for processes that run at the same time. The data of any release opens, so a single
+//! server, or a cluster that is stopped as a whole, can skip versions.
+
+use std::sync::Arc;
+
+use anyhow::{Error, Result, anyhow};
+use kontiki_base::format::ENCRYPTED_CA_KEYS_FORMAT;
+use kontiki_proto::store::MemberObservations;
+use kontiki_store::service::Service;
+use semver::Version;
+
+use crate::lifecycle::records::Records;
+
+pub(super) const OLDEST_PEER: Version = Version::new(0, 4, 0);
+/// The newest data format that [`OLDEST_PEER`] reads, and that no version before it does.
+const OLDEST_PEER_FORMAT: u32 = ENCRYPTED_CA_KEYS_FORMAT;
+/// How often a starting server asks a member that was too old when it last ran. It may only be slow.
+const MAX_QUERIES: usize = 5;
+
+/// An unknown version is not too old.
+fn is_too_old(version: &str) -> bool {
+    Version::parse(version).is_ok_and(|version| version < OLDEST_PEER)
+}
+
+/// Returns the error for a machine that is too old. `cause` names it.
+fn too_old(cause: &str) -> Error {
+    anyhow!(
+        "{cause}, and a running cluster can be upgraded only from {OLDEST_PEER} or later. Nothing \
+         was changed. Upgrade all machines to {OLDEST_PEER} first, or restore the cluster's backup \
+         with this version"
+    )
+}
+
+/// Returns the error for a machine that shows by its responses that it is too old.
+pub(crate) fn predates_oldest_peer(name: &str) -> Error {
+    too_old(&format!("{name} runs a version before {OLDEST_PEER}"))
+}
+
+/// Fails if a machine is too old. Takes the name and the version of each.
+pub(super) fn check<'a>(machines: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<()> {
+    match machines
+        .into_iter()
+        .find(|(_, version)| is_too_old(version))
+    {
+        Some((name, version)) => Err(too_old(&format!("{name} runs {version}"))),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn check_observed(members: &[MemberObservations]) -> Result<()> {
+    members.iter().try_for_each(|member| match &member.vitals {
+        Some(vitals) => check([(member.name.as_str(), vitals.version.as_str())]),
+        None if member.format < OLDEST_PEER_FORMAT => Err(predates_oldest_peer(&member.name)),
+        None => Ok(()),
+    })
+}
+
+/// Fails if another member that responds is too old. A server calls this before it serves.
+pub async fn check_peers(store: &Arc<Service>) -> Result<()> {
+    let own_id = store.raft_status().id.get();
+    let mut servers = Records(store.clone()).servers().await?;
+    servers.retain(|server| is_too_old(&server.version));
+    for _ in 0..MAX_QUERIES {
+        let (mut members, silent) = store.membership.observations(true).await;
+        members.retain(|member| member.member_id != own_id);
+        check_observed(&members)?;
+        if !silent
+            .iter()
+            .any(|member| servers.iter().any(|old| old.name == member.name))
+        {
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_proto::store::Vitals;
+
+    use super::*;
+
+    #[test]
+    fn member_is_too_old_by_its_version_or_else_by_its_format() {
+        for (version, format, cause) in [
+            (Some("0.4.0"), 3, None),
+            (Some("0.10.0"), 4, None),
+            (None, 3, None),
+            (Some("0.3.0"), 2, Some("c2 runs 0.3.0")),
+            (None, 0, Some("c2 runs a version before 0.4.0")),
+        ] {
+            let member = MemberObservations {
+                name: "c2".into(),
+                vitals: version.map(|version| Vitals {
+                    version: version.into(),
+                    ..Vitals::default()
+                }),
+                format,
+                ..MemberObservations::default()
+            };
+            let error = check_observed(&[member])
+                .err()
+                .map(|error| error.to_string());
+            assert_eq!(
+                error.as_deref().and_then(|text| text.split(',').next()),
+                cause
+            );
+        }
+    }
+}
