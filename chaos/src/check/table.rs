@@ -545,4 +545,30 @@ pub(super) const RULES: &[(&str, &str)] = &[
         "at the end of the run, an open watch has received every matching change that is at least \
          5 s old",
     ),
+    (
+        "upgrade-one-at-a-time",
+        "an upgrade never restarts two members at once",
+    ),
+    (
+        "upgrade-quorum",
+        "an upgrade does not begin to restart a member that the quorum needs",
+    ),
+    (
+        "upgrade-skew",
+        "no node has a later minor version than a member",
+    ),
+    (
+        "upgrade-complete",
+        "when an upgrade is complete, every machine has its version for good",
+    ),
+    (
+        "upgrade-final",
+        "the data format is raised only when no member can be rolled back to a binary that cannot \
+         read it",
+    ),
+    (
+        "upgrade-ends",
+        "after the faults, an upgrade finishes or is rolled back without its command, and the next \
+         one completes",
+    ),
 ];

@@ -247,5 +247,9 @@ fn simulate_until_interrupted(args: &SimArgs) -> anyhow::Result<CommandResult> {
         terminated().await;
         interrupted_by_signal.store(true, Ordering::Relaxed);
     });
-    tokio::task::block_in_place(|| crate::sim::cli::sim(args, &interrupted))
+    let simulate = match args.upgrades {
+        true => crate::sim::upgrade::cli::sim,
+        false => crate::sim::cli::sim,
+    };
+    tokio::task::block_in_place(|| simulate(args, &interrupted))
 }

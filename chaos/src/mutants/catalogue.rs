@@ -46,6 +46,13 @@ impl Mutant {
             .all(|check| check.starts_with('K') || *check == "resync")
     }
 
+    /// Returns whether the mutant is in the code for upgrades, which has a simulation of its own.
+    pub fn needs_upgrades(&self) -> bool {
+        self.expected_checks
+            .iter()
+            .all(|check| check.starts_with("upgrade-"))
+    }
+
     /// Returns whether the mutant shows only after minutes, so that it needs the `long-running`
     /// plan instead of seeded schedules.
     pub fn needs_long_run(&self) -> bool {
@@ -187,6 +194,9 @@ catalogue! {
     "M121" "agents/control/src/controllers/pod_replacement.rs" "a pod that writes to a shared volume gets a spare", "acting on a wrong signal" => "K36", Scenario "false-alarm";
     "M122" "agents/control/src/controllers/storage/fencing.rs" "a pod fails over although its CSI driver does not fence the old node", "failover without fencing" => "K36", Scenario "false-alarm";
     "M123" "agents/control/src/controllers/node/pod_gc.rs" "the pods of a deleted Node are removed before their failover leases have expired", "failover without fencing" => "K36", Scenario "node-deleted";
+    "M124" "agents/cluster/src/upgrade/step/server.rs" "an upgrade restarts a member while another is down", "a missing precondition" => "upgrade-quorum" | "upgrade-one-at-a-time";
+    "M125" "agents/cluster/src/lifecycle/data_format.rs" "the data format is raised while a member can still be rolled back", "a missing precondition" => "upgrade-final";
+    "M126" "agents/cluster/src/upgrade/step/updater.rs" "an upgrade does not wait for a trial that a cancelled one has begun", "Kontiki 0.4.0" => "upgrade-one-at-a-time" | "upgrade-complete" | "upgrade-skew";
 }
 
 #[cfg(test)]

@@ -41,6 +41,7 @@ mod with_mutants {
     use crate::sim::cli::schedule_for_seed;
     use crate::sim::run::run as simulate;
     use crate::sim::schedule::Schedule;
+    use crate::sim::upgrade;
     use crate::verdict::Verdict;
 
     /// Runs mutation trials as simulations.
@@ -49,6 +50,8 @@ mod with_mutants {
         version: &'a str,
         /// The history of the most recent trial.
         last_history: History,
+        /// The events of the most recent trial of upgrades, which has no history.
+        last_trace: Vec<String>,
         mutant: Option<&'static str>,
         /// Where a cell writes its reports. Without it, they are deleted.
         out: Option<&'a Path>,
@@ -62,6 +65,21 @@ mod with_mutants {
     }
 
     impl SimRunner<'_> {
+        fn run_upgrades(&mut self, seed: u64) -> Result<TrialResult> {
+            let cpu_before = process_cpu_time();
+            let outcome =
+                upgrade::run(&upgrade::Releases::sign()?, seed, upgrade::cli::FAULT_TIME)?;
+            self.last_trace = outcome.trace;
+            let violations = outcome.violation.into_iter();
+            Ok(TrialResult {
+                violations: violations
+                    .map(|it| (it.check.to_owned(), it.detail))
+                    .collect(),
+                inconclusive: None,
+                cpu_time: process_cpu_time().saturating_sub(cpu_before),
+            })
+        }
+
         fn run_cell(&self, name: &str) -> Result<TrialResult> {
             let scratch = tempfile::tempdir()?;
             let dir = self.out.unwrap_or(scratch.path());
@@ -82,6 +100,7 @@ mod with_mutants {
         fn run_trial(&mut self, seed: u64, setup: TrialSetup) -> Result<TrialResult> {
             let schedule = match setup {
                 TrialSetup::Cell(name) => return self.run_cell(name),
+                TrialSetup::Upgrades => return self.run_upgrades(seed),
                 TrialSetup::Nodes(nodes) | TrialSetup::Scenario(_, nodes) => {
                     schedule_for_seed(seed, self.fault_duration, nodes)
                 }
@@ -120,6 +139,15 @@ mod with_mutants {
             if matches!(mutant.needs, Some(Needs::Cell(_))) {
                 return Ok(());
             }
+            if mutant.needs_upgrades() {
+                return std::fs::create_dir_all(dir)
+                    .and_then(|()| {
+                        std::fs::write(dir.join("trace.txt"), self.last_trace.join("\n"))
+                    })
+                    .with_context(|| {
+                        format!("cannot write the counterexample to {}", dir.display())
+                    });
+            }
             let mut history = std::mem::take(&mut self.last_history);
             history.header.mutant = format!("{}: {}", mutant.id, mutant.description);
             history.header.replay =
@@ -144,6 +172,7 @@ mod with_mutants {
             fault_duration: args.time.0,
             version,
             last_history: History::default(),
+            last_trace: Vec::new(),
             mutant: None,
             out: args.out.as_deref(),
         };

@@ -69,6 +69,11 @@ pub struct SimArgs {
     #[arg(long, value_name = "PLAN", conflicts_with = "nodes")]
     pub plan: Option<String>,
 
+    /// Simulate rolling upgrades instead, with faults for 5m unless --time is given. With --verbose,
+    /// prints every event
+    #[arg(long, conflicts_with_all = ["nodes", "plan", "regress", "out", "jobs"])]
+    pub upgrades: bool,
+
     /// Check determinism by running every N-th seed twice and comparing the traces (0 disables the
     /// check)
     #[arg(long, value_name = "N", default_value_t = 20)]

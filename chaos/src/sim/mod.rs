@@ -18,6 +18,7 @@
 //! - [`step_aside`]: checks that a sick server gives up leadership.
 //! - [`run`]: one run from start to verdict.
 //! - [`cli`]: `kontiki chaos sim` and `kontiki chaos replay`.
+//! - [`upgrade`]: a separate, much smaller simulation of rolling upgrades.
 
 #[cfg(test)]
 mod backup_tests;
@@ -36,3 +37,4 @@ pub mod step_aside;
 #[cfg(test)]
 mod tests;
 pub mod transport;
+pub mod upgrade;

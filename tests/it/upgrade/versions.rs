@@ -74,7 +74,7 @@ fn installed_machines_of_an_earlier_release_open_after_a_full_stop() {
     install_binary(&earlier_binary(), &target);
     let [mut c1, mut c2, mut w1] = [("c1", 1), ("c2", 2), ("w1", 3)]
         .map(|(name, host)| Machine::new(name, &format!("127.25.66.{host}")));
-    // With --no-service, the earlier binary leaves this host's systemd alone.
+    // With --no-service, the earlier binary prints its unit, and leaves this host's systemd alone.
     let install = |machine: &mut Machine, line: &str| {
         let line = format!("{}/{line} --no-service", dir.path().display());
         let output = until_ok(&line, || {
@@ -85,6 +85,8 @@ fn installed_machines_of_an_earlier_release_open_after_a_full_stop() {
                 Err(output)
             }
         });
+        fs::create_dir_all(machine.file("etc/systemd/system")).unwrap();
+        fs::write(machine.file("etc/systemd/system/unit"), &output.stdout).unwrap();
         machine.start();
         output.stdout + &output.stderr
     };

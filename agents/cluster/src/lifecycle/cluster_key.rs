@@ -243,7 +243,7 @@ async fn try_change(
         let keys = KeySet::generate(recovery, true)?;
         // The format cannot be lowered again, so an invalid recovery key must fail first.
         keys.seal(keys.recipients([].into_iter()))?;
-        let raised = data_format::raise_format(records, CLUSTER_KEY_FORMAT).await;
+        let raised = data_format::finalize(records, CLUSTER_KEY_FORMAT).await;
         raised
             .with_context(|| format!("the cluster key needs data format {CLUSTER_KEY_FORMAT}"))?;
         return key_store::write(records, &keys, Revision::ZERO).await;

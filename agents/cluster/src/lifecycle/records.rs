@@ -12,6 +12,7 @@ use bytes::Bytes;
 use kontiki_base::ids::MemberId;
 use kontiki_base::kv::{Compare, Consistency, DeleteReq, KvError, Op, PutReq, RangeReq, Txn};
 use kontiki_base::{KeyRange, Revision, limits};
+use kontiki_proto::machine::Binary;
 use kontiki_store::service::Service;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
@@ -139,6 +140,15 @@ pub fn server_key(member: MemberId) -> String {
 /// Returns the key of what a `server` or an `agent` has reported about its binary.
 pub(crate) fn binary_key(section: &str, name: &str) -> String {
     format!("{BINARIES_PREFIX}{section}/{name}")
+}
+
+/// The obstacle that a machine reports from before it asks to restart until its trial is over. Other
+/// versions compare this text, so it must not change.
+pub(crate) const ON_TRIAL: &str = "it is replacing its binary: wait until that is over";
+
+/// Returns whether the machine may be about to run another version than it has reported.
+pub(crate) fn is_on_trial(binary: &Binary) -> bool {
+    binary.obstacle == ON_TRIAL
 }
 
 /// Parses the record with this key, whichever release has stored it.

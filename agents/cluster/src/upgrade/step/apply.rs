@@ -14,6 +14,7 @@ use kontiki_proto::machine::{
 
 use super::server::{describe_conflict, is_active};
 use super::{order, preflight};
+use crate::lifecycle::records::is_on_trial;
 use crate::upgrade::release::checksums::{Archive, Release};
 use crate::upgrade::versions::OLDEST_PEER;
 use crate::upgrade::{plan, versions};
@@ -192,7 +193,9 @@ impl Apply {
         for machine in &mut self.machines {
             let member = members.iter().find(|(name, _)| *name == machine.name);
             machine.binary.take_if(|binary| {
-                if machine.role == "agent" {
+                if is_on_trial(binary) {
+                    false
+                } else if machine.role == "agent" {
                     let version = nodes.get(&machine.name);
                     version.is_some_and(|version| *version != binary.version)
                 } else {

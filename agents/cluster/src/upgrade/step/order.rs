@@ -3,9 +3,10 @@
 
 use kontiki_proto::machine::MachineBinary;
 
+use crate::lifecycle::records::is_on_trial;
 use crate::upgrade::release::checksums::Release;
 
-/// Returns the machines that do not run the release and are not skipped.
+/// Returns the machines that are not skipped, and do not run the release or may not keep it.
 pub(super) fn outdated<'a>(
     machines: &'a [MachineBinary],
     release: &Release,
@@ -17,7 +18,7 @@ pub(super) fn outdated<'a>(
         .filter(|m| {
             m.binary
                 .as_ref()
-                .is_none_or(|binary| binary.version != version)
+                .is_none_or(|binary| binary.version != version || is_on_trial(binary))
         })
         .collect()
 }
@@ -26,21 +27,32 @@ pub(super) fn outdated<'a>(
 ///
 /// No node may be newer than a server, so nodes come last, or first in a downgrade. The leader is
 /// the last member, so that leadership changes only once.
+///
+/// A machine that is still on trial for a cancelled upgrade takes its turn only after that trial, so
+/// such a member comes before the others.
 pub(super) fn remaining<'a>(
     machines: &'a [MachineBinary],
     release: &Release,
     skip: &[String],
     leader: &str,
 ) -> Vec<&'a MachineBinary> {
+    let version = release.version.to_string();
     let mut remaining = outdated(machines, release, skip);
     remaining.retain(|m| m.binary.as_ref().is_none_or(|b| !b.is_shared_with_server));
     remaining.sort_by_cached_key(|machine| {
         let binary = machine.binary.as_ref();
         let rank = match machine.role.as_str() {
-            "agent" if binary.is_some_and(|binary| release.is_older_than(&binary.version)) => 0,
-            "agent" => 3,
-            _ if machine.name == leader => 2,
-            _ => 1,
+            "agent"
+                if binary.is_some_and(|it| {
+                    release.is_older_than(&it.version) || it.version == version
+                }) =>
+            {
+                0
+            }
+            "agent" => 4,
+            _ if binary.is_some_and(is_on_trial) => 1,
+            _ if machine.name == leader => 3,
+            _ => 2,
         };
         (rank, machine.name.clone())
     });

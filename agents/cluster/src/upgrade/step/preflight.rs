@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_proto::machine::{MachineBinary, UpgradeSpec};
 
 use super::order;
+use crate::lifecycle::records::is_on_trial;
 use crate::upgrade::release::checksums::Release;
 use crate::upgrade::release::keys::ReleaseKeys;
 
@@ -17,7 +18,11 @@ const NOT_REPORTED: &str = "it has not reported its binary, so it is down or run
 
 fn check_machine(machine: &MachineBinary, spec: &UpgradeSpec, release: &Release) -> Result<()> {
     let binary = machine.binary.as_ref().context(NOT_REPORTED)?;
-    ensure!(binary.obstacle.is_empty(), "{}", binary.obstacle);
+    ensure!(
+        binary.obstacle.is_empty() || is_on_trial(binary),
+        "{}",
+        binary.obstacle
+    );
     ensure!(
         ReleaseKeys::parse(&binary.release_keys)?.have_signed(&spec.checksums, &spec.signature),
         "the release is not signed with a key that it trusts"
@@ -56,6 +61,11 @@ pub(super) fn check(
         ensure!(
             !named().all(is_shared),
             "cannot skip {name}: it shares its binary with a server, so skip that one too"
+        );
+        let may_restart = |m: &MachineBinary| m.role != "agent" && m.binary.iter().any(is_on_trial);
+        ensure!(
+            !named().any(may_restart),
+            "cannot skip the member {name} while it replaces its binary: wait until that is over"
         );
         // It could become the leader, and would hand out no turns.
         if named().any(|machine| machine.role != "agent" && machine.binary.is_none()) {

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kontiki_base::backoff::Backoff;
+use kontiki_base::mutant;
 use kontiki_proto::machine::turn::Phase;
 use kontiki_proto::machine::{Binary, ProgressReport, Upgrade, UpgradeSpec, UpgradeStatus};
 
+use crate::lifecycle::records::ON_TRIAL;
 use crate::upgrade::installation::Installation;
 use crate::upgrade::release::checksums::{Archive, Release};
 use crate::upgrade::release::keys::ReleaseKeys;
@@ -340,6 +342,12 @@ impl Updater {
                 turn.staged = Some(inspection);
                 self.planned
                     .push_back(report(id, Phase::Waiting, String::new()));
+                // A trial outlasts a cancelled upgrade, and the next upgrade must wait for it.
+                self.report_binary(Binary {
+                    // Mutant M126: a machine does not announce its trial.
+                    obstacle: mutant!("M126", ON_TRIAL, "").into(),
+                    ..self.observed.binary.clone()
+                });
                 self.planned.push_back(Action::CheckHealth);
             }
             // The service must be healthy first, so that a failed trial is the new binary's fault.
