@@ -78,7 +78,7 @@ pub(super) fn ensure_mounted(dir: &Path) -> Result<()> {
 
 /// A directory in `--backup-to`. Its methods block for as long as the share hangs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct BackupDir {
+pub struct BackupDir {
     dir: PathBuf,
     record_file: PathBuf,
 }
@@ -132,7 +132,7 @@ impl BackupDir {
 
     /// Creates the directory, and records its mount. Only an installation may do the former: a
     /// server cannot tell a new directory from one whose share is missing.
-    pub(crate) fn create(&self) -> Result<()> {
+    pub fn create(&self) -> Result<()> {
         let mount = self.find_new_mount()?;
         std::fs::create_dir_all(&self.dir)
             .with_context(|| format!("cannot create {}", self.dir.display()))?;

@@ -33,7 +33,7 @@ impl S3Args {
     }
 
     /// Like [`Self::location`], with `variables` in place of the environment.
-    pub(crate) fn location_with(
+    pub fn location_with(
         &self,
         name: &Path,
         mut variables: Variables,

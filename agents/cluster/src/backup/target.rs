@@ -26,7 +26,7 @@ pub struct BackupSettings {
     /// Whether the location is the default directory, which shares its disk with the store.
     pub is_default: bool,
     /// The location again, if it is a directory that the operator chose.
-    pub(crate) chosen_dir: Option<BackupDir>,
+    pub chosen_dir: Option<BackupDir>,
     pub interval: Duration,
     /// Maximum number of snapshots at the location.
     pub keep: u32,
@@ -66,7 +66,7 @@ pub async fn check_target(settings: &BackupSettings, env_file: Option<&Path>) ->
 
 /// Checks that a new cluster could use the location. Its servers would refuse to add to the backups
 /// of another cluster, and the operator has probably forgotten `--restore`.
-pub(crate) async fn check_unused(settings: &BackupSettings, env_file: &Path) -> Result<()> {
+pub async fn check_unused(settings: &BackupSettings, env_file: &Path) -> Result<()> {
     let location = settings.location.display();
     let dir = locate(settings, Some(env_file))?;
     let listed = tokio::time::timeout(PROBE_TIMEOUT, Catalog::new(dir).list()).await;

@@ -144,7 +144,7 @@ impl CertManager {
     }
 
     /// Connects to the cluster that the token, or else the saved CA, belongs to.
-    pub(crate) async fn connect(&self, token: Option<&JoinToken>) -> Result<FailoverClient> {
+    pub async fn connect(&self, token: Option<&JoinToken>) -> Result<FailoverClient> {
         let saved_pin = self.ca_bundle().and_then(|pem| CaPin::from_pem(&pem)).ok();
         let urls = [self.seed_servers.clone(), self.servers()].concat();
         let pin = token

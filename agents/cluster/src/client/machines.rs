@@ -115,7 +115,7 @@ async fn call_with_timeout<T>(
 
 impl FailoverClient {
     /// Creates a client that verifies servers by the CA hash from a join token.
-    pub(crate) fn with_pin(urls: impl IntoIterator<Item = String>, pin: CaPin) -> Result<Self> {
+    pub fn with_pin(urls: impl IntoIterator<Item = String>, pin: CaPin) -> Result<Self> {
         Self {
             servers: Vec::new(),
             tls: ClientTlsConfig::new(),
@@ -127,7 +127,7 @@ impl FailoverClient {
     }
 
     /// Creates a client that verifies servers with the CA bundle in `tls`.
-    pub(crate) fn with_ca(urls: impl IntoIterator<Item = String>, tls: &ClientTls) -> Result<Self> {
+    pub fn with_ca(urls: impl IntoIterator<Item = String>, tls: &ClientTls) -> Result<Self> {
         let verifier = Trusted::from_pem(
             &tls.ca_pem,
             Arc::new(rustls::crypto::ring::default_provider()),

@@ -114,7 +114,7 @@ pub fn save(data_dir: &Path, network: &ClusterNetwork) -> Result<()> {
 }
 
 /// Returns the settings in a server's description, or `None` if the server does not know them yet.
-pub(crate) fn from_description(description: &pb::Description) -> Result<Option<ClusterNetwork>> {
+pub fn from_description(description: &pb::Description) -> Result<Option<ClusterNetwork>> {
     let record = description.network.clone().map(NetworkRecord::from);
     record.map(NetworkRecord::parse).transpose()
 }

@@ -43,7 +43,7 @@ pub struct AgentArgs {
     /// IP address of this node. For dual stack, one address of each IP family [default: the local
     /// address of the route to the servers, and another one of the same interface]
     #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = heading::NETWORK)]
-    pub(crate) node_ip: Vec<std::net::IpAddr>,
+    pub node_ip: Vec<std::net::IpAddr>,
 
     /// Open tunnels to the servers for logs, exec, port forwarding and webhooks, so that this node
     /// needs no open port. Its pods reach only the pods of nodes on the same link
@@ -54,7 +54,7 @@ pub struct AgentArgs {
         default_missing_value = "true"
     )]
     #[arg(help_heading = heading::NETWORK)]
-    pub(crate) behind_nat: bool,
+    pub behind_nat: bool,
 
     /// Socket of a CRI v1 container runtime. `kontiki agent` needs this or --simulate-pods, and
     /// `kontiki agent install` looks for a runtime
@@ -80,7 +80,7 @@ pub struct AgentArgs {
     pub cluster_dns: Option<ClusterDns>,
 
     #[command(flatten)]
-    pub(crate) network: super::network::NodeNetworkArgs,
+    pub network: super::network::NodeNetworkArgs,
 
     /// Do not serve DNS on the --cluster-dns address. Use this with another DNS server, such as one
     /// that runs in pods behind a Service

@@ -52,7 +52,7 @@ impl ConfigFile {
     }
 
     /// Reads the file, or returns an empty configuration if it does not exist.
-    pub(crate) fn read_or_new(path: &Path) -> Result<Self> {
+    pub fn read_or_new(path: &Path) -> Result<Self> {
         if path.exists() {
             Self::read(path)
         } else {
@@ -70,7 +70,7 @@ impl ConfigFile {
 
     /// Writes one section. A new section is appended. Changing an existing section rewrites the
     /// file; if the file had comments, the original is saved as `config.yaml.before`.
-    pub(crate) fn write(&self, name: &str, settings: &Settings) -> Result<()> {
+    pub fn write(&self, name: &str, settings: &Settings) -> Result<()> {
         if self.section(name) == Some(settings) {
             return Ok(());
         }

@@ -16,7 +16,7 @@ pub struct FloatingArgs {
     /// Free IP address in the servers' subnet, at which one fit server serves the API. `none`
     /// removes it. Installed servers only [default: when joining, that of the cluster]
     #[arg(long, value_name = "IP", value_parser = parse_floating, help_heading = heading::API)]
-    pub(crate) floating_address: Option<FloatingAddress>,
+    pub floating_address: Option<FloatingAddress>,
 
     /// Free addresses in the nodes' subnet for LoadBalancer Services, as CIDRs or FIRST-LAST. Give
     /// all servers the same ranges [default: Services get the addresses of the nodes]
@@ -31,7 +31,7 @@ pub struct FloatingArgs {
 
 /// The value of `--floating-address`. `None` stands for `none`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FloatingAddress(Option<IpAddr>);
+pub struct FloatingAddress(Option<IpAddr>);
 
 fn parse_floating(text: &str) -> Result<FloatingAddress> {
     if text == "none" {
@@ -56,13 +56,13 @@ impl FloatingArgs {
     }
 
     /// Returns the load balancer's range that contains `address`.
-    pub(crate) fn range_with(&self, address: IpAddr) -> Option<AddressRange> {
+    pub fn range_with(&self, address: IpAddr) -> Option<AddressRange> {
         let mut ranges = self.load_balancer_ranges.iter().copied();
         ranges.find(|range| range.contains(address))
     }
 
     /// Checks the flags against each other and against the server's API listener.
-    pub(crate) fn validate(&self, listen_api: SocketAddr) -> Result<()> {
+    pub fn validate(&self, listen_api: SocketAddr) -> Result<()> {
         ensure!(
             !self.disable_load_balancer || self.load_balancer_ranges.is_empty(),
             "load-balancer-ranges has no effect with disable-load-balancer: remove one of them from \

@@ -23,7 +23,7 @@ pub struct MachineArgs {
     /// IP address at which other machines reach this server. Installed servers only [default: the
     /// local address of the route to the cluster]
     #[arg(long, value_name = "IP")]
-    pub(crate) advertise_address: Option<IpAddr>,
+    pub advertise_address: Option<IpAddr>,
 
     /// Additional DNS names and IP addresses for the API server's certificate, such as a load
     /// balancer's. Installed servers only

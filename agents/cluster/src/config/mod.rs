@@ -29,7 +29,7 @@ pub mod check;
 pub mod file;
 pub mod floating;
 mod hardening;
-pub(crate) mod heading;
+pub mod heading;
 mod history;
 pub mod kube_apiserver;
 mod kubelet;

@@ -106,7 +106,7 @@ pub fn to_flags(network: &ClusterNetwork) -> [(&'static str, String); 7] {
 impl NetworkArgs {
     /// Returns the pod and Service ranges that a new cluster gets on a server with this address, if
     /// they are neither given nor the usual defaults.
-    pub(crate) fn implied_ranges(&self, ip: IpAddr) -> Option<[IpNet; 2]> {
+    pub fn implied_ranges(&self, ip: IpAddr) -> Option<[IpNet; 2]> {
         let has_ranges = !self.cluster_cidr.is_empty() || !self.service_cluster_ip_range.is_empty();
         (ip.is_ipv6() && !has_ranges).then_some(IPV6_DEFAULT_RANGES)
     }
@@ -159,11 +159,11 @@ impl NetworkArgs {
 
 /// The network flags of `kontiki agent`.
 #[derive(Debug, Args)]
-pub(crate) struct NodeNetworkArgs {
+pub struct NodeNetworkArgs {
     /// How pods reach other nodes: host-gw (plain routes), vxlan, auto (VXLAN only across routers),
     /// or none, which leaves CNI files and routes to another CNI plugin [default: the cluster's]
     #[arg(long, visible_alias = "cni", value_name = "BACKEND", help_heading = heading::NETWORK)]
-    pub(crate) pod_network_backend: Option<Backend>,
+    pub pod_network_backend: Option<Backend>,
 
     /// MTU of new pods [default: that of the node's interface, less the VXLAN headers unless the
     /// backend is host-gw]
@@ -185,7 +185,7 @@ pub(crate) struct NodeNetworkArgs {
     /// Address on which the Service proxy serves kube-proxy's metrics, without authentication
     /// [default: 127.0.0.1:10249]
     #[arg(long, value_name = "ADDR", help_heading = heading::NETWORK)]
-    pub(crate) proxy_metrics_bind_address: Option<SocketAddr>,
+    pub proxy_metrics_bind_address: Option<SocketAddr>,
 
     /// CIDRs that select which of this machine's addresses serve node ports, such as 0.0.0.0/0 for
     /// all of IPv4. `primary` stands for the node's own addresses [default: primary]

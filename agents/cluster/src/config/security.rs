@@ -304,12 +304,12 @@ pub struct SecurityArgs {
     /// EncryptionConfiguration file that selects the resources to encrypt and their keys. Changes
     /// take effect without a restart
     #[arg(long, help_heading = ENCRYPTION_HEADING, value_name = "FILE")]
-    pub(crate) encryption_provider_config: Option<PathBuf>,
+    pub encryption_provider_config: Option<PathBuf>,
 
     /// In an installed cluster without a cluster key: encrypt the CA keys in the store like Secrets,
     /// and give them to no witness. Cannot be undone. Needs --encryption-provider-config
     #[arg(long, help_heading = ENCRYPTION_HEADING)]
-    pub(crate) encrypt_ca_keys: bool,
+    pub encrypt_ca_keys: bool,
 }
 
 fn parse_required_claim(text: &str) -> Result<(String, String)> {
@@ -533,7 +533,7 @@ impl SecurityArgs {
     }
 
     /// Reads the names of the encryption keys.
-    pub(crate) async fn key_names(&self) -> Result<KeyNames> {
+    pub async fn key_names(&self) -> Result<KeyNames> {
         let settings = SecuritySettings {
             encryption: self.encryption_provider_config.clone(),
             ..SecuritySettings::default()

@@ -21,7 +21,7 @@ use crate::backup::target::BackupSettings;
 
 /// Whether a member that has no data creates a cluster or joins one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum InitialClusterState {
+pub enum InitialClusterState {
     /// Create a new cluster with the members in --initial-cluster
     New,
     /// Join a running cluster to which this member has already been added
@@ -66,7 +66,7 @@ pub struct MemberArgs {
     /// `kontiki member add`
     #[arg(long, value_enum, default_value_t = InitialClusterState::New)]
     #[arg(help_heading = heading::STORE)]
-    pub(crate) initial_cluster_state: InitialClusterState,
+    pub initial_cluster_state: InitialClusterState,
 
     /// Interval between the leader's heartbeats. A bare number is in milliseconds
     #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = parse_millis)]

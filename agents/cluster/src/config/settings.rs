@@ -92,7 +92,7 @@ pub fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
 }
 
 /// Returns the contents of the policy's files as settings. Only a join compares them.
-pub(crate) async fn of_files(policy: &Policy) -> anyhow::Result<Vec<Setting>> {
+pub async fn of_files(policy: &Policy) -> anyhow::Result<Vec<Setting>> {
     let files = policy.read_files().await?.into_iter();
     Ok(files
         .map(|(name, digest)| equal((&name, digest), Impact::None))
@@ -100,7 +100,7 @@ pub(crate) async fn of_files(policy: &Policy) -> anyhow::Result<Vec<Setting>> {
 }
 
 /// Returns the flags in `configured` that a joining server should have too.
-pub(crate) fn flags_to_repeat(args: &ServerArgs, configured: &Settings) -> Vec<String> {
+pub fn flags_to_repeat(args: &ServerArgs, configured: &Settings) -> Vec<String> {
     of_server(args, &KeyNames::default())
         .into_iter()
         .flat_map(|setting| Vec::from_iter(setting.name.split(" and ").map(str::to_owned)))

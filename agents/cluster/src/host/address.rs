@@ -18,7 +18,7 @@ pub fn hostname() -> Result<String> {
 }
 
 /// Fails if `name` is not valid as the name of a Node or in a certificate.
-pub(crate) fn validate_name(name: &str) -> Result<()> {
+pub fn validate_name(name: &str) -> Result<()> {
     let label = |label: &str| {
         let has_valid_chars = label
             .bytes()
@@ -73,7 +73,7 @@ pub fn resolve(url: &str) -> Option<SocketAddr> {
 }
 
 /// Returns the wildcard address in the address family of `ip`.
-pub(crate) fn unspecified_ip(ip: IpAddr) -> IpAddr {
+pub fn unspecified_ip(ip: IpAddr) -> IpAddr {
     if ip.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
@@ -102,7 +102,7 @@ fn subnet_address_beside(ip: IpAddr) -> Option<IpAddr> {
 }
 
 /// Returns the host's IP addresses, each with the name of its interface and its prefix length.
-pub(crate) fn interfaces() -> impl Iterator<Item = (String, IpNet)> {
+pub fn interfaces() -> impl Iterator<Item = (String, IpNet)> {
     let to_ip = |address: SockaddrStorage| -> Option<IpAddr> {
         let ipv4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
         ipv4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
@@ -118,7 +118,7 @@ pub(crate) fn interfaces() -> impl Iterator<Item = (String, IpNet)> {
 }
 
 /// Returns the addresses at which other machines may reach this one, with their interfaces.
-pub(crate) fn routable_addresses() -> Vec<(String, IpAddr)> {
+pub fn routable_addresses() -> Vec<(String, IpAddr)> {
     let addresses = interfaces().map(|(name, network)| (name, network.addr()));
     addresses
         .filter(|(name, ip)| name != "lo" && !is_special(*ip))
@@ -154,7 +154,7 @@ fn temporary_ipv6_addresses() -> Vec<IpAddr> {
     table.lines().filter_map(parse).collect()
 }
 
-pub(crate) fn is_local(ip: IpAddr) -> bool {
+pub fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || interfaces().any(|(_, local_ip)| local_ip.addr() == ip)
 }
 
@@ -176,7 +176,7 @@ fn default_device(family: IpFamily) -> Option<String> {
 
 /// Returns the address of the default route's interface, or the host's only address, in the
 /// preferred IP family if the host has it. Used when no other machine is known.
-pub(crate) fn primary_ip(preferred: IpFamily) -> Result<IpAddr> {
+pub fn primary_ip(preferred: IpFamily) -> Result<IpAddr> {
     let mut addresses = routable_addresses();
     let temporary = temporary_ipv6_addresses();
     let has_preferred = addresses

@@ -9,19 +9,19 @@ use kontiki_proto::settings_file;
 pub(crate) type Variables = BTreeMap<String, String>;
 
 /// Returns this process's variables, except those that are not UTF-8.
-pub(crate) fn process_variables() -> Variables {
+pub fn process_variables() -> Variables {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
 }
 
 /// Returns the path of the environment file of the server that has this configuration file.
-pub(crate) fn server_env_file(config_file: &Path) -> PathBuf {
+pub fn server_env_file(config_file: &Path) -> PathBuf {
     config_file.with_file_name("server.env")
 }
 
 /// Reads the `NAME=VALUE` lines of a systemd environment file, which need not exist.
-pub(crate) fn read_env_file(path: &Path) -> Result<Variables> {
+pub fn read_env_file(path: &Path) -> Result<Variables> {
     let text = match settings_file::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,

@@ -19,7 +19,7 @@ pub fn read_text(path: &Path) -> Result<String> {
 }
 
 /// Creates a directory that only its owner can access.
-pub(crate) fn create_private_dir(dir: &Path) -> Result<()> {
+pub fn create_private_dir(dir: &Path) -> Result<()> {
     let result = std::fs::create_dir_all(dir)
         .and_then(|()| std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)));
     result.with_context(|| format!("cannot create {}", dir.display()))

@@ -9,9 +9,9 @@
 //! - `tcp_proxy`: forwards connections from a local port.
 
 pub mod address;
-pub(crate) mod environment;
+pub mod environment;
 pub mod file_lock;
 pub mod files;
 pub mod paths;
-pub(crate) mod systemctl;
+pub mod systemctl;
 pub mod tcp_proxy;

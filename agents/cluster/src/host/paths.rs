@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 pub const CONFIG_PATH: &str = "etc/kontiki/config.yaml";
 
 /// Returns the current user's installation prefix: `/` for root, otherwise `~/.local`.
-pub(crate) fn default_prefix() -> PathBuf {
+pub fn default_prefix() -> PathBuf {
     let home = std::env::var_os("HOME").filter(|_| !nix::unistd::geteuid().is_root());
     home.map_or_else(|| "/".into(), |home| Path::new(&home).join(".local"))
 }
@@ -25,7 +25,7 @@ pub(crate) const RELEASES_DIR: &str = "releases";
 pub const PKI_DIR: &str = "pki";
 
 /// Marker file in [`PKI_DIR`] that records that this server has had a store.
-pub(crate) const STARTED_MARKER: &str = "started";
+pub const STARTED_MARKER: &str = "started";
 
 /// File in [`PKI_DIR`] to which each run of an installed agent writes a random ID once it has
 /// registered its node.

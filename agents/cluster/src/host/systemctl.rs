@@ -21,12 +21,12 @@ pub(crate) fn systemctl_output(args: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-pub(crate) fn systemctl(args: &[&str]) -> Result<()> {
+pub fn systemctl(args: &[&str]) -> Result<()> {
     systemctl_output(args).map(drop)
 }
 
 /// Enables and loads the unit in `file`, which is under the installation's `prefix`.
-pub(crate) fn enable(prefix: &Path, file: &Path) -> Result<()> {
+pub fn enable(prefix: &Path, file: &Path) -> Result<()> {
     // With a prefix other than `/`, the unit is outside systemd's search path and must be enabled
     // by its path.
     let name = file.file_name().filter(|_| prefix.parent().is_none());
@@ -38,12 +38,12 @@ pub(crate) fn enable(prefix: &Path, file: &Path) -> Result<()> {
 }
 
 /// Escapes `%` in a path, which systemd would read as the start of a specifier.
-pub(crate) fn escape_specifiers(path: &Path) -> String {
+pub fn escape_specifiers(path: &Path) -> String {
     path.display().to_string().replace('%', "%%")
 }
 
 /// Escapes and quotes a path as one argument of `ExecStart`.
-pub(crate) fn quote_arg(path: &Path) -> String {
+pub fn quote_arg(path: &Path) -> String {
     format!(
         "\"{}\"",
         escape_specifiers(path)

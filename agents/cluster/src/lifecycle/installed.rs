@@ -37,12 +37,12 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A server that `kontiki server install` has set up.
 pub struct InstalledServer {
-    pub(crate) dir: PathBuf,
+    pub dir: PathBuf,
     cas: watch::Sender<Arc<CaSet>>,
     /// The CA rotation step that all listeners of this process have applied.
     pub active_step: watch::Sender<RotationStep>,
-    pub(crate) name: String,
-    pub(crate) cluster_token: String,
+    pub name: String,
+    pub cluster_token: String,
     pub supersession: Arc<Supersession>,
     /// Lifetime of the certificates that this server signs, in seconds.
     pub(crate) lifetime: i64,
@@ -50,7 +50,7 @@ pub struct InstalledServer {
     pub api: Option<SocketAddr>,
     /// The floating address, with the API's port.
     pub(super) floating_api: Option<SocketAddr>,
-    pub(crate) peer_url: String,
+    pub peer_url: String,
     client_url: String,
     /// The IDs of this server's keys.
     pub(super) key_ids: Vec<String>,
@@ -262,7 +262,7 @@ impl InstalledServer {
     }
 
     /// Returns `None` on a witness, and if the cluster has no cluster key.
-    pub(crate) fn cluster_keys(&self) -> Option<KeySet> {
+    pub fn cluster_keys(&self) -> Option<KeySet> {
         self.key_file.as_ref()?.lock().keys.clone()
     }
 

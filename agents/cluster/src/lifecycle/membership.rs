@@ -227,7 +227,7 @@ pub async fn register(
 }
 
 /// A witness without the CA keys cannot change its own address in the membership.
-pub(crate) fn how_to_confirm_address(witness: &InstalledServer) -> String {
+pub fn how_to_confirm_address(witness: &InstalledServer) -> String {
     format!(
         "on a server, run `. /etc/kontiki/etcdctl.sh; kontiki member update {} --peer-urls {}`",
         witness.name, witness.peer_url

@@ -31,7 +31,7 @@ pub mod membership;
 pub mod network;
 pub mod policy_record;
 pub mod records;
-pub(crate) mod removals;
+pub mod removals;
 pub mod revocation;
 pub mod service;
 pub mod sickness;

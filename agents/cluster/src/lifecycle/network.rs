@@ -41,10 +41,7 @@ async fn read(store: &Service, consistency: Consistency) -> Result<Option<Cluste
 
 /// Returns a cluster's settings, given the value of [`NETWORK_KEY`] and whether
 /// [`SERVICE_ALLOCATION_KEY`] exists. A new cluster and a snapshot of Kubernetes have neither key.
-pub(crate) fn from_stored(
-    json: Option<&[u8]>,
-    has_services: bool,
-) -> Result<Option<ClusterNetwork>> {
+pub fn from_stored(json: Option<&[u8]>, has_services: bool) -> Result<Option<ClusterNetwork>> {
     let Some(json) = json else {
         return Ok(has_services.then(crate::migrations::unstored_network));
     };

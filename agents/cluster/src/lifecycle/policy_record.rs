@@ -35,7 +35,7 @@ pub async fn run(records: &Records, policy: &Policy) {
 }
 
 /// Fails if `policy` differs from the `record` in a backup.
-pub(crate) async fn check_restore(record: &[u8], policy: &Policy) -> Result<()> {
+pub async fn check_restore(record: &[u8], policy: &Policy) -> Result<()> {
     let recorded: PolicyValues = serde_json::from_slice(record)
         .with_context(|| format!("the value of {POLICY_KEY} in the snapshot is invalid"))?;
     let own = policy.read().await?;

@@ -21,15 +21,15 @@ use crate::migrations;
 use crate::pki::rotation_step::RotationStep;
 
 /// Key of the cluster's CAs, including their private keys unless those are encrypted.
-pub(crate) const CAS_KEY: &str = "/kontiki/authorities";
+pub const CAS_KEY: &str = "/kontiki/authorities";
 /// Key of the cluster key, which is sealed for the servers and for the recovery key.
 pub const CLUSTER_KEY_KEY: &str = "/kontiki/cluster-key";
 /// Key of the cluster's network settings. Clusters that were started with flags have it too.
-pub(crate) const NETWORK_KEY: &str = "/kontiki/network";
+pub const NETWORK_KEY: &str = "/kontiki/network";
 /// Key of the number of the cluster's epoch, by which a restore knows what it must exceed.
-pub(crate) const EPOCH_KEY: &str = "/kontiki/epoch";
+pub const EPOCH_KEY: &str = "/kontiki/epoch";
 /// Key of the description of the leader's settings for access and auditing.
-pub(crate) const POLICY_KEY: &str = "/kontiki/policy";
+pub const POLICY_KEY: &str = "/kontiki/policy";
 /// Key of the step that the CA rotation should reach.
 pub(super) const ROTATION_GOAL_KEY: &str = "/kontiki/rotation";
 /// Followed by a member ID. Each value is a [`ServerRecord`].

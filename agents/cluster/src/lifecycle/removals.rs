@@ -27,16 +27,16 @@ const TOKEN_KEYS_PREFIX: &str = "/registry/tokenkeys/";
 /// Followed by the name of a signing key that a restore has dropped, for the next restore.
 const REVOKED_TOKEN_KEYS_PREFIX: &str = "/kontiki/revoked-token-keys/";
 /// It gets another UID if all objects are deleted.
-pub(crate) const SYSTEM_NAMESPACE_KEY: &str = "/registry/namespaces/kube-system";
+pub const SYSTEM_NAMESPACE_KEY: &str = "/registry/namespaces/kube-system";
 
 /// What [`carry_over`] has done.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Carried {
-    pub(crate) is_changed: bool,
+pub struct Carried {
+    pub is_changed: bool,
     /// The nodes and logins that stay removed.
-    pub(crate) names: Vec<String>,
+    pub names: Vec<String>,
     /// The number of signing keys that stay revoked.
-    pub(crate) token_keys: usize,
+    pub token_keys: usize,
 }
 
 fn identity_key(entry: &Entry) -> Result<String> {
@@ -73,11 +73,7 @@ fn revoked_token_keys(restored: &Entries, later: &Entries, is_continuous: bool) 
 
 /// Applies to `restored`, the state at `revision`, the removals that a `later` state of the same
 /// cluster has.
-pub(crate) fn carry_over(
-    restored: &mut Entries,
-    revision: Revision,
-    later: &Entries,
-) -> Result<Carried> {
+pub fn carry_over(restored: &mut Entries, revision: Revision, later: &Entries) -> Result<Carried> {
     let mut carried = Carried::default();
     for (key, entry) in later {
         let is_new = entry.stamp.is_none_or(|stamp| stamp.main > revision);

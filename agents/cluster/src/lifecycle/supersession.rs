@@ -58,7 +58,7 @@ impl Supersession {
     }
 
     /// Lets a superseded server start again, once it belongs to another cluster.
-    pub(crate) fn forget(data_dir: &Path) -> Result<()> {
+    pub fn forget(data_dir: &Path) -> Result<()> {
         let marker = marker_path(data_dir);
         if marker.exists() {
             std::fs::remove_file(&marker)
@@ -68,7 +68,7 @@ impl Supersession {
     }
 
     /// Returns the highest epoch that this server knows.
-    pub(crate) fn latest(&self) -> u64 {
+    pub fn latest(&self) -> u64 {
         self.epoch.number.max(*self.latest.borrow())
     }
 

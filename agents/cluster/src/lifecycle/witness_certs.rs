@@ -27,10 +27,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The private keys of a witness, in the order of [`LeafCert::WITNESS`].
-pub(crate) struct WitnessKeys(Vec<KeyPair>);
+pub struct WitnessKeys(Vec<KeyPair>);
 
 impl WitnessKeys {
-    pub(crate) fn generate() -> Result<Self> {
+    pub fn generate() -> Result<Self> {
         let keys = LeafCert::WITNESS.iter().map(|_| KeyPair::generate());
         Ok(Self(keys.collect::<Result<_, _>>()?))
     }
@@ -40,7 +40,7 @@ impl WitnessKeys {
         keys.into_iter().collect::<Result<_>>().map(Self)
     }
 
-    pub(crate) fn request(&self, name: &str, names: Vec<String>) -> Result<WitnessRequest> {
+    pub fn request(&self, name: &str, names: Vec<String>) -> Result<WitnessRequest> {
         let requests = self
             .0
             .iter()
@@ -52,7 +52,7 @@ impl WitnessKeys {
     }
 
     /// Writes the keys of a new witness, and their certificates.
-    pub(crate) fn write(&self, dir: &Path, certificates: &WitnessCertificates) -> Result<()> {
+    pub fn write(&self, dir: &Path, certificates: &WitnessCertificates) -> Result<()> {
         for (leaf, key) in LeafCert::WITNESS.iter().zip(&self.0) {
             write_private(&leaf.files(dir).key, &key.serialize_pem())?;
         }
@@ -134,7 +134,7 @@ impl VerifiedRequest {
 }
 
 /// Has one of the servers at `urls` sign new certificates. That succeeds only for a member.
-pub(crate) async fn renew(installed: &InstalledServer, urls: Vec<String>) -> Result<()> {
+pub async fn renew(installed: &InstalledServer, urls: Vec<String>) -> Result<()> {
     let request = &WitnessKeys::read(&installed.dir)?.request(&installed.name, installed.sans())?;
     // An expired certificate would fail the TLS handshake.
     let tls = ClientTls {

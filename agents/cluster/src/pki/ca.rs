@@ -47,11 +47,11 @@ impl CaKind {
         }
     }
 
-    pub(crate) fn cert_file(self) -> String {
+    pub fn cert_file(self) -> String {
         format!("{}.crt", self.file_stem())
     }
 
-    pub(crate) fn key_file(self) -> String {
+    pub fn key_file(self) -> String {
         format!("{}.key", self.file_stem())
     }
 }
@@ -70,34 +70,34 @@ struct CaState {
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CaKeyPair {
-    pub(crate) cert: String,
+pub struct CaKeyPair {
+    pub cert: String,
     /// In PKCS #8.
-    pub(crate) key: String,
+    pub key: String,
 }
 
 /// What every server of a migrated cluster needs to know about the old control plane.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Predecessor {
+pub struct Predecessor {
     /// The issuers of service account tokens.
-    pub(crate) issuers: Vec<String>,
+    pub issuers: Vec<String>,
     /// The names and addresses by which clients know the API server.
-    pub(crate) server_names: Vec<String>,
+    pub server_names: Vec<String>,
     /// Whether its nodes ran kubelets that can stay.
-    pub(crate) has_kubelets: bool,
+    pub has_kubelets: bool,
     /// The value of `--service-node-port-range`, unless it was the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) node_ports: Option<String>,
+    pub node_ports: Option<String>,
     /// `None` once the CAs have been rotated.
-    pub(crate) front_proxy: Option<FrontProxyCa>,
+    pub front_proxy: Option<FrontProxyCa>,
 }
 
 /// The CA by which aggregated API servers recognize the API server, and the name that they expect.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FrontProxyCa {
-    pub(crate) ca: CaKeyPair,
-    pub(crate) user: String,
+pub struct FrontProxyCa {
+    pub ca: CaKeyPair,
+    pub user: String,
 }
 
 /// Returns the CA certificate parameters. Each generation has its own common name, because
@@ -130,7 +130,7 @@ impl CaKeyPair {
 
     /// Fails unless the certificates that this CA issues name it as their issuer. rcgen cannot
     /// reproduce every subject.
-    pub(crate) fn check_signing(&self) -> Result<()> {
+    pub fn check_signing(&self) -> Result<()> {
         let issued = pem::parse(self.issue_client("probe")?.cert_pem)?;
         let own = pem::parse(&self.cert)?;
         let (_, issued) = x509_parser::parse_x509_certificate(issued.contents())?;
@@ -165,7 +165,7 @@ pub struct CaSet {
     bridges: Vec<String>,
     /// Set in a cluster that was migrated from kubeadm or k3s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) predecessor: Option<Predecessor>,
+    pub predecessor: Option<Predecessor>,
     /// Set if the store holds the keys only encrypted: the step from which on it has never held a
     /// trusted key in plaintext.
     #[serde(
@@ -173,12 +173,12 @@ pub struct CaSet {
         rename = "encryptedFrom",
         skip_serializing_if = "Option::is_none"
     )]
-    pub(crate) encrypted_from: Option<RotationStep>,
+    pub encrypted_from: Option<RotationStep>,
 }
 
 impl CaSet {
     /// Generates the CAs of a new cluster.
-    pub(crate) fn generate() -> Result<Self> {
+    pub fn generate() -> Result<Self> {
         let new = |ca| {
             anyhow::Ok(CaState {
                 signer: CaKeyPair::generate(ca, 0)?,
@@ -202,7 +202,7 @@ impl CaSet {
     }
 
     /// Returns false for the result of [`Self::for_store`] in a cluster that encrypts its CA keys.
-    pub(crate) fn has_keys(&self) -> bool {
+    pub fn has_keys(&self) -> bool {
         self.each.iter().any(|state| !state.signer.key.is_empty())
     }
 
@@ -225,7 +225,7 @@ impl CaSet {
 
     /// Returns new CAs in place of these, whose keys are lost. They count as a later step, so that
     /// they replace these in the store.
-    pub(crate) fn with_all_regenerated(mut self) -> Result<Self> {
+    pub fn with_all_regenerated(mut self) -> Result<Self> {
         self.step = self.step.final_step();
         self.bridges.clear();
         self.encrypted_from = None;
@@ -237,7 +237,7 @@ impl CaSet {
 
     /// Returns the CAs of a migrated cluster. `client_ca` is the old CA of clients, if that is not
     /// `server_ca`. It becomes the node CA, which the API server also trusts for clients.
-    pub(crate) fn inherit(
+    pub fn inherit(
         server_ca: CaKeyPair,
         client_ca: Option<CaKeyPair>,
         predecessor: Predecessor,
@@ -264,7 +264,7 @@ impl CaSet {
     }
 
     /// Replaces one CA with a new one that has no link to its predecessor.
-    pub(crate) fn with_regenerated(mut self, ca: CaKind) -> Result<Self> {
+    pub fn with_regenerated(mut self, ca: CaKind) -> Result<Self> {
         self.each[ca as usize] = CaState {
             signer: CaKeyPair::generate(ca, self.step.generation())?,
             coming: None,
@@ -315,7 +315,7 @@ impl CaSet {
     }
 
     /// Parses and validates the output of [`Self::to_json`].
-    pub(crate) fn from_json(json: &[u8]) -> Result<Self> {
+    pub fn from_json(json: &[u8]) -> Result<Self> {
         let cas: Self = serde_json::from_slice(json).context("cannot parse the CAs")?;
         if cas.has_keys() || cas.encrypted_from.is_none() {
             ALL_KINDS
@@ -329,13 +329,13 @@ impl CaSet {
         Ok(serde_json::to_string(self)?)
     }
 
-    pub(crate) fn read(dir: &Path) -> Result<Self> {
+    pub fn read(dir: &Path) -> Result<Self> {
         Self::from_json(read_text(&dir.join(STATE_FILE))?.as_bytes())
     }
 
     /// Writes the files that have changed. [`STATE_FILE`] is written first and is authoritative.
     /// The PEM files are derived from it, for consumers that need that format.
-    pub(crate) fn write(&self, dir: &Path) -> Result<()> {
+    pub fn write(&self, dir: &Path) -> Result<()> {
         create_private_dir(dir)?;
         let pem_files = ALL_KINDS.into_iter().flat_map(|ca| {
             [
@@ -357,7 +357,7 @@ impl CaSet {
     }
 
     /// Returns the certificate of the CA that currently signs.
-    pub(crate) fn cert(&self, ca: CaKind) -> &str {
+    pub fn cert(&self, ca: CaKind) -> &str {
         &self.each[ca as usize].signer.cert
     }
 

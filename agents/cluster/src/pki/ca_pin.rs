@@ -23,7 +23,7 @@ const PIN_MISMATCH: &str = "the server does not belong to the cluster that issue
 pub struct CaPin(pub [u8; 32]);
 
 impl CaPin {
-    pub(crate) fn from_pem(pem: &str) -> Result<Self> {
+    pub fn from_pem(pem: &str) -> Result<Self> {
         Ok(Self::from_der(
             &CertificateDer::from_pem_slice(pem.as_bytes())
                 .context("the CA certificate is not valid PEM")?,

@@ -20,29 +20,29 @@ const KEY_FILE: &str = "cluster-key.json";
 
 /// What anybody may know about the cluster key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeyState {
+pub struct KeyState {
     /// Each change raises it.
-    pub(crate) serial: u64,
+    pub serial: u64,
     /// The public key of the recovery key.
-    pub(crate) recovery: String,
+    pub recovery: String,
     /// Whether the operator has shown that she has the recovery key.
-    pub(crate) confirmed: bool,
+    pub confirmed: bool,
     /// The ID of the newest key.
-    pub(crate) newest: String,
+    pub newest: String,
     /// The ID of the key that encrypts. It becomes `newest` once all servers have that.
     pub(crate) active: Option<String>,
 }
 
 /// The cluster key and its predecessors, in plaintext.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeySet {
-    pub(crate) state: KeyState,
+pub struct KeySet {
+    pub state: KeyState,
     secrets: Vec<Secret>,
 }
 
 impl KeySet {
     /// Generates a first key, which is not active yet.
-    pub(crate) fn generate(recovery: String, confirmed: bool) -> Result<Self> {
+    pub fn generate(recovery: String, confirmed: bool) -> Result<Self> {
         let secret = Secret::generate()?;
         Ok(Self {
             state: KeyState {
@@ -57,13 +57,13 @@ impl KeySet {
     }
 
     /// Returns the keys after a change of their state.
-    pub(crate) fn changed(mut self, change: impl FnOnce(&mut KeyState)) -> Self {
+    pub fn changed(mut self, change: impl FnOnce(&mut KeyState)) -> Self {
         change(&mut self.state);
         self.state.serial += 1;
         self
     }
 
-    pub(crate) fn activated(self) -> Self {
+    pub fn activated(self) -> Self {
         self.changed(|state| state.active = Some(state.newest.clone()))
     }
 
@@ -75,15 +75,15 @@ impl KeySet {
         Ok(self.changed(|state| state.newest = id))
     }
 
-    pub(crate) fn has(&self, id: &str) -> bool {
+    pub fn has(&self, id: &str) -> bool {
         self.secrets.iter().any(|key| ClusterKeys::id(&key.0) == id)
     }
 
-    pub(crate) fn has_newest(&self) -> bool {
+    pub fn has_newest(&self) -> bool {
         self.has(&self.state.newest)
     }
 
-    pub(crate) fn for_encryption(&self) -> ClusterKeys {
+    pub fn for_encryption(&self) -> ClusterKeys {
         ClusterKeys {
             secrets: self.secrets.iter().map(|secret| secret.0).collect(),
             active: self.state.active.clone(),
@@ -111,14 +111,14 @@ impl KeySet {
 
 /// The cluster key as the store has it.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct KeyRecord {
-    pub(crate) state: KeyState,
+pub struct KeyRecord {
+    pub state: KeyState,
     /// All keys, by the public key for which they are sealed.
     pub(crate) sealed: BTreeMap<String, String>,
 }
 
 impl KeyRecord {
-    pub(crate) fn from_json(json: &[u8]) -> Result<Self> {
+    pub fn from_json(json: &[u8]) -> Result<Self> {
         serde_json::from_slice(json).context("the record of the cluster key is damaged")
     }
 
@@ -133,7 +133,7 @@ impl KeyRecord {
     }
 
     /// Returns the keys of a backup's record. The error says what the operator must supply.
-    pub(crate) fn recover(&self, key: Option<&RecoveryKey>) -> Result<KeySet> {
+    pub fn recover(&self, key: Option<&RecoveryKey>) -> Result<KeySet> {
         let key = key.context(
             "the backup's secrets are encrypted: add --recovery-key-file FILE, with the cluster's \
              recovery key",
@@ -153,7 +153,7 @@ impl KeyRecord {
 
 /// What a server keeps on its disk. A witness has no such file.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeyFile {
+pub struct KeyFile {
     /// The private key for which the other servers seal new cluster keys.
     pub(crate) identity: Secret,
     /// `None` until the cluster has a key.
@@ -168,7 +168,7 @@ impl KeyFile {
         })
     }
 
-    pub(crate) fn read(dir: &Path) -> Result<Option<Self>> {
+    pub fn read(dir: &Path) -> Result<Option<Self>> {
         let path = dir.join(KEY_FILE);
         if !path.exists() {
             return Ok(None);
@@ -187,7 +187,7 @@ impl KeyFile {
     }
 
     /// Gives a new member these keys, and nothing of an earlier member on its machine.
-    pub(crate) fn reset(dir: &Path, keys: Option<KeySet>) -> Result<()> {
+    pub fn reset(dir: &Path, keys: Option<KeySet>) -> Result<()> {
         match keys {
             Some(keys) => Self::new(Some(keys))?.write(dir),
             None => remove_if_exists(&dir.join(KEY_FILE)),
@@ -196,7 +196,7 @@ impl KeyFile {
 
     /// Returns this server's keys with those that `record` has for it, and the later of the two
     /// states. No key is ever dropped.
-    pub(crate) fn merged_with(&self, record: &KeyRecord) -> Result<KeySet> {
+    pub fn merged_with(&self, record: &KeyRecord) -> Result<KeySet> {
         let mut keys = self.keys.clone().unwrap_or_else(|| KeySet {
             state: record.state.clone(),
             secrets: Vec::new(),

@@ -19,7 +19,7 @@ const RECOVERED: &str = "-recovered-";
 const RESTORED: &str = "-restored-";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Epoch {
+pub struct Epoch {
     /// 0 for a cluster that has never been recovered or restored.
     pub(crate) number: u64,
     /// Whether `--recover` began the epoch.
@@ -38,7 +38,7 @@ fn mac_key(cas: &CaSet) -> Result<hmac::Key> {
 impl Epoch {
     /// Returns the epoch of a cluster that is created at `now` from data of the epoch `previous`.
     /// Two restores of one snapshot know nothing of each other, so the time orders those.
-    pub(crate) fn after(previous: u64, now: i64, is_recovery: bool) -> Self {
+    pub fn after(previous: u64, now: i64, is_recovery: bool) -> Self {
         let now = u64::try_from(now).unwrap_or(0);
         Self {
             number: now.max(previous.saturating_add(1)),
@@ -47,7 +47,7 @@ impl Epoch {
     }
 
     /// Generates the token of a new cluster in this epoch.
-    pub(crate) fn new_cluster_token(self) -> Result<String> {
+    pub fn new_cluster_token(self) -> Result<String> {
         let token = format!("kontiki-{:016x}", u64::from_be_bytes(random_bytes()?));
         Ok(match self.number {
             0 => token,

@@ -11,7 +11,7 @@ const ECDSA: &[u64] = &[1, 2, 840, 10_045, 2, 1];
 const CURVES: [&[u64]; 2] = [&[1, 2, 840, 10_045, 3, 1, 7], &[1, 3, 132, 0, 34]];
 
 /// Parses a PEM block that holds an RSA, P-256 or P-384 private key.
-pub(crate) fn parse(block: &Pem) -> Result<KeyPair> {
+pub fn parse(block: &Pem) -> Result<KeyPair> {
     let der = block.contents();
     let candidates = match block.tag() {
         "RSA PRIVATE KEY" => vec![wrap(RSA, None, der)],

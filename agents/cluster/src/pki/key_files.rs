@@ -15,7 +15,7 @@ fn read_pem(path: &Path) -> Result<Vec<Pem>> {
 }
 
 /// Returns the blocks of a PEM file whose tag ends with `tag`. There is at least one.
-pub(crate) fn read_blocks(path: &Path, tag: &str) -> Result<Vec<Pem>> {
+pub fn read_blocks(path: &Path, tag: &str) -> Result<Vec<Pem>> {
     let mut blocks = read_pem(path)?;
     blocks.retain(|block| block.tag().ends_with(tag));
     ensure!(!blocks.is_empty(), "{} contains no {tag}", path.display());
@@ -30,7 +30,7 @@ pub(crate) fn read_private_key(path: &Path) -> Result<KeyPair> {
 
 /// Reads public keys, or derives them from private keys and certificates, as kube-apiserver does.
 /// Each is a `SubjectPublicKeyInfo` in DER.
-pub(crate) fn read_public_keys(path: &Path) -> Result<Vec<Vec<u8>>> {
+pub fn read_public_keys(path: &Path) -> Result<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
     for block in read_pem(path)? {
         keys.extend(public_key(&block).with_context(|| format!("cannot use {}", path.display()))?);

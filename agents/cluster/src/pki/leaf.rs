@@ -25,12 +25,12 @@ impl LeafCert {
     /// The machine's identity for the Kubernetes API.
     pub const API: Self = Self("tls", CaKind::Api);
     /// The client certificate for root on a server.
-    pub(crate) const ADMIN: Self = Self("admin", CaKind::Api);
-    pub(crate) const STORE: Self = Self("store", CaKind::Store);
+    pub const ADMIN: Self = Self("admin", CaKind::Api);
+    pub const STORE: Self = Self("store", CaKind::Store);
     pub(crate) const PEER: Self = Self("peer", CaKind::Peer);
 
     /// The certificates of a server.
-    pub(crate) const ALL: [Self; 4] = [Self::API, Self::PEER, Self::STORE, Self::ADMIN];
+    pub const ALL: [Self; 4] = [Self::API, Self::PEER, Self::STORE, Self::ADMIN];
     /// The certificates of a witness that has no CA keys.
     pub(crate) const WITNESS: [Self; 3] = [Self::API, Self::PEER, Self::STORE];
 
@@ -47,7 +47,7 @@ impl LeafCert {
     }
 
     /// Deletes the certificate and its key in `dir`, so that the next certificate gets a new key.
-    pub(crate) fn discard_key(self, dir: &Path) -> Result<()> {
+    pub fn discard_key(self, dir: &Path) -> Result<()> {
         let CertFiles { cert, key } = self.files(dir);
         for file in [cert, key].iter().filter(|file| file.exists()) {
             std::fs::remove_file(file)
@@ -73,7 +73,7 @@ impl LeafCert {
     }
 
     /// Reads the certificate, its key and the CA bundle as a client's TLS configuration.
-    pub(crate) fn client_tls(self, dir: &Path) -> Result<ClientTls> {
+    pub fn client_tls(self, dir: &Path) -> Result<ClientTls> {
         let CertFiles { cert, key } = self.files(dir);
         Ok(ClientTls {
             ca_pem: read_file(&self.ca_file(dir))?,

@@ -14,12 +14,12 @@
 //! - `local_ca`: a single CA in a directory, for clusters that are not installed.
 
 pub mod ca;
-pub(crate) mod ca_pin;
+pub mod ca_pin;
 pub mod certificate;
-pub(crate) mod cluster_key;
-pub(crate) mod epoch;
-pub(crate) mod foreign_key;
-pub(crate) mod key_files;
+pub mod cluster_key;
+pub mod epoch;
+pub mod foreign_key;
+pub mod key_files;
 pub mod leaf;
 pub mod local_ca;
 pub mod profile;

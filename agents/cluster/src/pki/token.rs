@@ -127,12 +127,7 @@ impl JoinToken {
     }
 
     /// Creates one of the tokens that the installation of a new or restored cluster prints.
-    pub(crate) fn initial(
-        cas: &CaSet,
-        role: Role,
-        expires: i64,
-        cluster_token: &str,
-    ) -> Result<Self> {
+    pub fn initial(cas: &CaSet, role: Role, expires: i64, cluster_token: &str) -> Result<Self> {
         Self::sign(
             cas,
             role,

@@ -28,7 +28,7 @@ pub(crate) fn initial_peer_address(args: &MemberArgs) -> Option<SocketAddr> {
 
 /// Returns the address to listen on for peers: `--listen-peer`, otherwise this member's address in
 /// `--initial-cluster` if it is local, otherwise loopback.
-pub(crate) fn peer_listen_address(args: &MemberArgs) -> SocketAddr {
+pub fn peer_listen_address(args: &MemberArgs) -> SocketAddr {
     let from_initial_cluster =
         || initial_peer_address(args).filter(|addr| address::is_local(addr.ip()));
     args.listen_peer

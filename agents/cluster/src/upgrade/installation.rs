@@ -22,8 +22,8 @@ const PACKAGE_QUERIES: [(&str, &str); 2] = [("dpkg-query", "--search"), ("rpm", 
 /// A binary, and the prefix of the services that run it.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Installation {
-    pub(crate) prefix: PathBuf,
-    pub(crate) binary: PathBuf,
+    pub prefix: PathBuf,
+    pub binary: PathBuf,
 }
 
 pub(super) fn is_same_file(a: &Path, b: &Path) -> bool {

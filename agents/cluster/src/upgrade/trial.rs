@@ -150,7 +150,7 @@ pub(crate) fn start_supervisor() -> Result<()> {
 
 /// Removes whatever an upgrade has left on this machine, except the installed binary. Can be
 /// repeated after an interruption.
-pub(crate) fn clean_up(installation: &Installation) -> Result<()> {
+pub fn clean_up(installation: &Installation) -> Result<()> {
     let unit = installation.unit_file(SUPERVISOR_UNIT);
     // systemd does not know a unit that could not be enabled.
     if unit.exists() && systemctl(&["cat", SUPERVISOR_UNIT]).is_ok() {

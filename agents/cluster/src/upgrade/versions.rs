@@ -34,7 +34,7 @@ fn too_old(cause: &str) -> Error {
 }
 
 /// Returns the error for a machine that shows by its responses that it is too old.
-pub(crate) fn predates_oldest_peer(name: &str) -> Error {
+pub fn predates_oldest_peer(name: &str) -> Error {
     too_old(&format!("{name} runs a version before {OLDEST_PEER}"))
 }
 

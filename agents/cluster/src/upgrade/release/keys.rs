@@ -7,12 +7,12 @@ use x509_parser::prelude::FromDer as _;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 /// The file with the keys, beside `config.yaml`.
-pub(crate) const KEYS_FILE: &str = "release.pub";
+pub const KEYS_FILE: &str = "release.pub";
 /// Every machine reports its keys to the servers.
 const MAX_KEYS_BYTES: usize = 16 << 10;
 
 /// At least one ECDSA or RSA public key.
-pub(crate) struct ReleaseKeys(Vec<UnparsedPublicKey<Vec<u8>>>);
+pub struct ReleaseKeys(Vec<UnparsedPublicKey<Vec<u8>>>);
 
 fn parse_key(block: &pem::Pem) -> Result<UnparsedPublicKey<Vec<u8>>> {
     ensure!(
@@ -37,7 +37,7 @@ fn parse_key(block: &pem::Pem) -> Result<UnparsedPublicKey<Vec<u8>>> {
 }
 
 impl ReleaseKeys {
-    pub(crate) fn parse(pem: &str) -> Result<Self> {
+    pub fn parse(pem: &str) -> Result<Self> {
         ensure!(pem.len() <= MAX_KEYS_BYTES, "it has too many keys");
         let blocks = pem::parse_many(pem).context("it is not valid PEM")?;
         ensure!(!blocks.is_empty(), "it contains no PUBLIC KEY");

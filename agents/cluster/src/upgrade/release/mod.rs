@@ -5,5 +5,5 @@
 //! - `location`: reads a release from a directory or a URL.
 
 pub mod checksums;
-pub(crate) mod keys;
+pub mod keys;
 pub(crate) mod location;
