@@ -4,7 +4,7 @@
 //! that awaits it, so this crate would otherwise compile most of them again after every change.
 
 use anyhow::Result;
-use kontiki_cluster::install;
+use kontiki_install::install;
 use kontiki_local::launch::test_server::exit_with_launcher;
 use kontiki_local::local_cluster::{down, import, up};
 use kontiki_proto::env::{SystemEnv, terminated};
@@ -47,7 +47,7 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
             Box::pin(install::agent::run(args, settings, parse::agent_args)).await?
         }
         Command::Uninstall(args) => {
-            Box::pin(kontiki_cluster::install::uninstall::run(args)).await?
+            Box::pin(kontiki_install::install::uninstall::run(args)).await?
         }
         Command::Login(args) => login::command::run(args).await?,
         Command::Credential(args) => login::credential::run(&args).await?,

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use kontiki_cluster::config::file::ConfigFile;
-use kontiki_cluster::doctor::command::{self, DoctorArgs};
-use kontiki_cluster::doctor::report::Severity;
 use kontiki_cluster::host::paths::default_config_path;
+use kontiki_install::doctor::command::{self, DoctorArgs};
+use kontiki_install::doctor::report::Severity;
 
 use super::parse;
 

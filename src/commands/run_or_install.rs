@@ -6,7 +6,7 @@ use clap::builder::Resettable;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use kontiki_cluster::config::file::Settings;
 use kontiki_cluster::host::paths::default_config_path;
-use kontiki_cluster::install::args::MANAGED_FLAGS;
+use kontiki_install::install::args::MANAGED_FLAGS;
 
 use super::settings;
 

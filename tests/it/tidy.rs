@@ -29,7 +29,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("agents/node", "machinery base proto experiment model client"),
     ("agents/control", "machinery base model"),
     ("agents", "machinery base proto experiment control client"),
-    ("agents/cluster", "machinery base tree proto store registry apiserver control client node agents"),
+    ("agents/cluster", "machinery base proto store registry apiserver control client node agents"),
+    ("src/install", "base machinery proto store registry tree apiserver control client node cluster"),
     ("src/server", "machinery base proto store registry apiserver control client node agents \
         cluster"),
     ("src/tools", "machinery base tree proto store registry apiserver control client cluster server"),

@@ -1,5 +1,5 @@
-//! The lifecycle of a Kontiki cluster: installing it, changing its members, renewing its
-//! certificates, backing it up and upgrading it.
+//! Keeps servers and nodes in their cluster: their settings, certificates, membership, backups and
+//! upgrades.
 //!
 //! Each module imports only modules that are listed before it.
 //!
@@ -14,21 +14,15 @@
 //! - `store`: configures a server's store member.
 //! - `lifecycle`: membership, certificate renewal and CA rotation of a running cluster.
 //! - `upgrade`: rolling upgrades, and their rollback.
-//! - `doctor`: checks that this machine can be a server or a node.
-//! - `migrate`: converts the snapshot of a kubeadm or k3s cluster.
 //! - `sandbox`: restores a backup for `kontiki up --from`.
-//! - `install`: creates or joins a cluster, and starts the systemd service.
 
 pub mod backup;
 pub mod cli;
 pub mod client;
 pub mod config;
-pub mod doctor;
 pub mod host;
-pub mod install;
 pub mod json;
 pub mod lifecycle;
-mod migrate;
 pub mod migrations;
 pub mod moment;
 pub mod pki;

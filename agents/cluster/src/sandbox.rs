@@ -17,12 +17,11 @@ use kontiki_store::snapshot::restore::RestorePlan;
 use serde_json::Value;
 
 use crate::backup::point::parse_restore_point;
-use crate::backup::restore::{DOWNLOAD_FILE, RestoreSource};
+use crate::backup::restore::{DOWNLOAD_FILE, RestoreSource, is_upstream_snapshot};
 use crate::backup::s3::S3Args;
 use crate::host::paths::STORE_DIR;
 use crate::lifecycle::network;
 use crate::lifecycle::records::{CLUSTER_KEY_KEY, NETWORK_KEY};
-use crate::migrate::is_upstream_snapshot;
 use crate::pki::cluster_key::KeyRecord;
 use crate::pki::recovery_key::RecoveryKey;
 

@@ -7,6 +7,7 @@ use anyhow::{Result, bail, ensure};
 use kontiki_base::Revision;
 use kontiki_base::env::{Env, WallMs};
 use kontiki_proto::env::SystemEnv;
+use kontiki_registry::protobuf::is_enveloped;
 use kontiki_store::raft::node::InitialMember;
 use kontiki_store::snapshot::changes::{Replayed, RestorePoint, replay};
 use kontiki_store::snapshot::entries::{self, Entries};
@@ -20,7 +21,7 @@ use super::progress::ProgressDisplay;
 use crate::host::paths::STORE_DIR;
 
 /// Name of the temporary copy of a remote snapshot in the data directory.
-pub(crate) const DOWNLOAD_FILE: &str = "restoring.db";
+pub const DOWNLOAD_FILE: &str = "restoring.db";
 
 /// Guard for the member's data directory. On drop, it removes the directory if this command created
 /// it and it is still empty.
@@ -141,14 +142,14 @@ pub fn bump_to_clock(revision: Revision, highest: Revision, now: WallMs) -> u64 
 }
 
 /// A local snapshot from which `kontiki server install --restore` creates a cluster.
-pub(crate) struct RestoreSource {
+pub struct RestoreSource {
     local_file: LocalSnapshot,
     highest_revision: Revision,
 }
 
 impl RestoreSource {
     /// See [`fetch_snapshot`].
-    pub(crate) async fn fetch(
+    pub async fn fetch(
         location: &SnapshotLocation,
         at: Option<RestorePoint>,
         download: PathBuf,
@@ -168,7 +169,7 @@ impl RestoreSource {
 
     /// Builds the latest state of the backups at `location`, without a report. Also returns the
     /// unusable snapshots whose changes it includes.
-    pub(crate) async fn latest(
+    pub async fn latest(
         location: &SnapshotLocation,
         download: PathBuf,
     ) -> Result<(Self, Vec<String>)> {
@@ -183,18 +184,18 @@ impl RestoreSource {
         Ok((source, bridged.collect()))
     }
 
-    pub(crate) fn value(&self, key: &str) -> Result<Option<bytes::Bytes>> {
+    pub fn value(&self, key: &str) -> Result<Option<bytes::Bytes>> {
         Ok(file::latest_value(
             &SnapshotFile::open(self.local_file.path())?,
             key.as_bytes(),
         )?)
     }
 
-    pub(crate) fn entries(&self) -> Result<Entries> {
+    pub fn entries(&self) -> Result<Entries> {
         Ok(entries::read(&SnapshotFile::open(self.local_file.path())?)?)
     }
 
-    pub(crate) fn revision(&self) -> Result<Revision> {
+    pub fn revision(&self) -> Result<Revision> {
         last_revision(&SnapshotFile::open(self.local_file.path())?)
     }
 
@@ -205,7 +206,7 @@ impl RestoreSource {
     }
 
     /// Restores the snapshot as the store of a single-member cluster. `converted` replaces its keys.
-    pub(crate) async fn restore(
+    pub async fn restore(
         &self,
         data_dir: &Path,
         name: &str,
@@ -248,6 +249,14 @@ impl RestoreSource {
         )
         .await?)
     }
+}
+
+/// Returns whether kube-apiserver wrote the snapshot's objects.
+pub fn is_upstream_snapshot(source: &RestoreSource) -> Result<bool> {
+    // With `*.*` in its EncryptionConfiguration, only the second test recognizes a cluster.
+    let namespace = source.value("/registry/namespaces/kube-system")?;
+    Ok(namespace.is_some_and(|value| is_enveloped(&value))
+        || source.value("/registry/ranges/servicenodeports")?.is_some())
 }
 
 #[cfg(test)]

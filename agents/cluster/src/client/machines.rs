@@ -71,7 +71,7 @@ pub(crate) fn server_urls(description: &Description) -> Vec<String> {
 /// Why a request failed on one server, or on all of them.
 #[derive(Debug, thiserror::Error)]
 #[error("{description}")]
-pub(crate) struct ServerFailure {
+pub struct ServerFailure {
     description: String,
     /// Whether a server answered with a certificate that is not valid.
     pub(crate) has_invalid_certificate: bool,

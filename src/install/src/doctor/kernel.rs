@@ -6,7 +6,7 @@ use std::process::Command;
 use kontiki_machinery::cidr::IpFamily;
 
 use super::report::{Check, Finding};
-use crate::pki::certificate::unix_now;
+use kontiki_cluster::pki::certificate::unix_now;
 
 /// The first version whose nftables has concatenated ranges, which the Service rules use.
 const MIN_KERNEL: (u32, u32) = (5, 6);

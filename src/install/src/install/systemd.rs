@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-pub(super) use crate::host::systemctl::systemctl;
-use crate::host::systemctl::{escape_specifiers, quote_arg};
+pub(super) use kontiki_cluster::host::systemctl::systemctl;
+use kontiki_cluster::host::systemctl::{escape_specifiers, quote_arg};
 
 /// Returns the unit file that runs `kontiki SECTION`.
 pub(super) fn render_unit(section: &str, binary: &Path, config: &Path) -> String {

@@ -19,39 +19,39 @@ use super::keys::{OperatorKey, remind_to_confirm};
 use super::recover::Recovery;
 use super::restore::{self, Restore, Rollback};
 use super::server_host::{self, PortCheck};
-use crate::backup::restore::DOWNLOAD_FILE;
-use crate::backup::target::check_unused;
-use crate::client::machines::FailoverClient;
-use crate::client::select::DEFAULT_CONTEXT;
-use crate::config::check::check_server_files;
-use crate::config::file::Settings;
-use crate::config::policy::Policy;
-use crate::config::server::{InitialClusterState, ServerArgs};
-use crate::config::settings;
-use crate::host::address;
-use crate::host::address::local_url;
-use crate::host::environment::server_env_file;
-use crate::host::files::{create_private_dir, write_private};
-use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
-use crate::lifecycle::installed::InstalledServer;
-use crate::lifecycle::membership::how_to_confirm_address;
-use crate::lifecycle::supersession::Supersession;
-use crate::lifecycle::witness_certs::{self, WitnessKeys};
-use crate::pki::ca::{CaKind, CaSet};
-use crate::pki::ca_pin::CaPin;
-use crate::pki::certificate::unix_now;
-use crate::pki::cluster_key::{KeyFile, KeySet};
-use crate::pki::epoch::Epoch;
-use crate::pki::leaf::LeafCert;
-use crate::pki::token::{JoinToken, Role};
-use crate::store::config::peer_listen_address;
+use kontiki_cluster::backup::restore::DOWNLOAD_FILE;
+use kontiki_cluster::backup::target::check_unused;
+use kontiki_cluster::client::machines::FailoverClient;
+use kontiki_cluster::client::select::DEFAULT_CONTEXT;
+use kontiki_cluster::config::check::check_server_files;
+use kontiki_cluster::config::file::Settings;
+use kontiki_cluster::config::policy::Policy;
+use kontiki_cluster::config::server::{InitialClusterState, ServerArgs};
+use kontiki_cluster::config::settings;
+use kontiki_cluster::host::address;
+use kontiki_cluster::host::address::local_url;
+use kontiki_cluster::host::environment::server_env_file;
+use kontiki_cluster::host::files::{create_private_dir, write_private};
+use kontiki_cluster::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
+use kontiki_cluster::lifecycle::installed::InstalledServer;
+use kontiki_cluster::lifecycle::membership::how_to_confirm_address;
+use kontiki_cluster::lifecycle::supersession::Supersession;
+use kontiki_cluster::lifecycle::witness_certs::{self, WitnessKeys};
+use kontiki_cluster::pki::ca::{CaKind, CaSet};
+use kontiki_cluster::pki::ca_pin::CaPin;
+use kontiki_cluster::pki::certificate::unix_now;
+use kontiki_cluster::pki::cluster_key::{KeyFile, KeySet};
+use kontiki_cluster::pki::epoch::Epoch;
+use kontiki_cluster::pki::leaf::LeafCert;
+use kontiki_cluster::pki::token::{JoinToken, Role};
+use kontiki_cluster::store::config::peer_listen_address;
 
 /// Lifetime of the join tokens that the first server's installation prints.
 const TOKEN_TTL_HOURS: i64 = 24;
 
 fn server_args(installer: &Installer<ServerArgs>) -> Result<Box<ServerArgs>> {
     let args = installer.service_args()?;
-    crate::lifecycle::installed::validate_args(&args)?;
+    kontiki_cluster::lifecycle::installed::validate_args(&args)?;
     Ok(args)
 }
 
@@ -66,7 +66,7 @@ pub async fn run(
     let mut args = installer.service_args()?;
     // A witness that is recovered becomes a server, so it may have the flags of one.
     args.security.encrypt_ca_keys &= !install.recover;
-    crate::lifecycle::installed::validate_args(&args)?;
+    kontiki_cluster::lifecycle::installed::validate_args(&args)?;
     check_server_files(&args, &installer.file.path).await?;
     let key = OperatorKey::new(install.recovery_key_file.as_deref())?;
     let flags = &install.restore_flags;
@@ -135,8 +135,11 @@ pub async fn run(
     }
     // Validate the security configuration first: a running server must not be restarted with files
     // that it cannot load.
-    let mut store_config =
-        crate::store::config::member_config(&args.member, &args.tls, Arc::new(SystemEnv::new()))?;
+    let mut store_config = kontiki_cluster::store::config::member_config(
+        &args.member,
+        &args.tls,
+        Arc::new(SystemEnv::new()),
+    )?;
     installed.configure_store_tls(&mut store_config);
     Box::pin(args.security.load(&args.tls.ca, &store_config)).await?;
     if let Some(dir) = args.backups().and_then(|backups| backups.chosen_dir) {
@@ -290,7 +293,7 @@ async fn bootstrap(
     if let Some(certificates) = &witness_certificates {
         witness_keys.write(&dir, certificates)?;
     }
-    crate::client::network::save(&args.member.data_dir, &network)?;
+    kontiki_cluster::client::network::save(&args.member.data_dir, &network)?;
     installer.file.write("server", &installer.settings)?;
     rollback.into_iter().for_each(Rollback::commit);
     Supersession::forget(&args.member.data_dir)?;
@@ -388,7 +391,7 @@ fn write_client_configs(
     args: &ServerArgs,
     dir: &Path,
 ) -> Result<()> {
-    crate::client::etcd::write_variables(
+    kontiki_cluster::client::etcd::write_variables(
         &installer.file.path.with_file_name(""),
         &local_url("https", args.member.listen_client),
         &LeafCert::STORE.ca_file(dir),

@@ -7,12 +7,12 @@ use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_proto::machine::Description;
 
 use super::installer::Installer;
-use crate::client::machines::{FailoverClient, ServerFailure};
-use crate::client::network::from_description;
-use crate::config::network::join_list;
 use crate::doctor::network::ADVERTISE_HINT;
 use crate::doctor::report::{Finding, Severity};
-use crate::upgrade::versions::predates_oldest_peer;
+use kontiki_cluster::client::machines::{FailoverClient, ServerFailure};
+use kontiki_cluster::client::network::from_description;
+use kontiki_cluster::config::network::join_list;
+use kontiki_cluster::upgrade::versions::predates_oldest_peer;
 
 /// A server that has just started is asked again this often, and this far apart.
 const DESCRIBE_ATTEMPTS: u32 = 50;

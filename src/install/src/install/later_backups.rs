@@ -13,8 +13,8 @@ use kontiki_store::snapshot::changes::RestorePoint;
 use kontiki_store::snapshot::entries::Entries;
 use kontiki_store::snapshot::location::SnapshotLocation;
 
-use crate::backup::restore::RestoreSource;
-use crate::lifecycle::removals::SYSTEM_NAMESPACE_KEY;
+use kontiki_cluster::backup::restore::RestoreSource;
+use kontiki_cluster::lifecycle::removals::SYSTEM_NAMESPACE_KEY;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The store keeps the number that identifies a cluster's backups here.

@@ -9,12 +9,12 @@ use kontiki_node::host::floating::{FloatingError, Interface};
 use kontiki_node::host::netlink::Netlink;
 
 use super::report::{Check, Finding};
-use crate::client::machines::FailoverClient;
-use crate::host::address::is_local;
-use crate::host::files::read_text;
-use crate::host::paths::PKI_DIR;
-use crate::pki::ca_pin::CaPin;
-use crate::pki::leaf::LeafCert;
+use kontiki_cluster::client::machines::FailoverClient;
+use kontiki_cluster::host::address::is_local;
+use kontiki_cluster::host::files::read_text;
+use kontiki_cluster::host::paths::PKI_DIR;
+use kontiki_cluster::pki::ca_pin::CaPin;
+use kontiki_cluster::pki::leaf::LeafCert;
 
 /// A holder that is up answers within this time.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,4 +14,4 @@ mod old_pki;
 mod old_settings;
 mod plan;
 
-pub(crate) use plan::{Migration, is_upstream_snapshot};
+pub(crate) use plan::Migration;

@@ -13,16 +13,16 @@ use super::machine::Machine;
 use super::network::{NodePorts, check_node_ports};
 use super::report::{Check, Finding};
 use super::runtime::find_runtime;
-use crate::backup::target::check_target;
-use crate::cli::OutputArgs;
-use crate::client::network::load_saved;
-use crate::config::agent::AgentArgs;
-use crate::config::network::NetworkArgs;
-use crate::config::server::ServerArgs;
-use crate::host::address;
-use crate::host::environment::server_env_file;
-use crate::host::paths::{default_config_path, default_prefix};
-use crate::store::config::peer_listen_address;
+use kontiki_cluster::backup::target::check_target;
+use kontiki_cluster::cli::OutputArgs;
+use kontiki_cluster::client::network::load_saved;
+use kontiki_cluster::config::agent::AgentArgs;
+use kontiki_cluster::config::network::NetworkArgs;
+use kontiki_cluster::config::server::ServerArgs;
+use kontiki_cluster::host::address;
+use kontiki_cluster::host::environment::server_env_file;
+use kontiki_cluster::host::paths::{default_config_path, default_prefix};
+use kontiki_cluster::store::config::peer_listen_address;
 
 const DEFAULT_PORTS: [(&str, u16); 4] = [
     ("listen-api", 6_443),
@@ -153,7 +153,7 @@ async fn check_agent(args: &DoctorArgs, agent: &AgentArgs) -> Result<Vec<Finding
     let mut ip = agent.node_ip.first().copied();
     if agent.tls.installed {
         let describe = async {
-            let manager = crate::config::node_address::cert_manager(agent)?;
+            let manager = kontiki_cluster::config::node_address::cert_manager(agent)?;
             ip = manager.address;
             manager.client()?.describe().await
         };

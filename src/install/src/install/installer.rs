@@ -8,12 +8,12 @@ use yaml_serde::Value;
 
 use super::args::{InstallArgs, MANAGED_FLAGS};
 use super::systemd::{self, systemctl};
-use crate::config::file::{ConfigFile, Settings};
-use crate::host::address::{hostname, server_url};
-use crate::host::files::{read_text, write_public};
-use crate::host::paths::{CONFIG_PATH, default_prefix};
-use crate::pki::token::JoinToken;
-use crate::upgrade::release::keys::{KEYS_FILE, ReleaseKeys};
+use kontiki_cluster::config::file::{ConfigFile, Settings};
+use kontiki_cluster::host::address::{hostname, server_url};
+use kontiki_cluster::host::files::{read_text, write_public};
+use kontiki_cluster::host::paths::{CONFIG_PATH, default_prefix};
+use kontiki_cluster::pki::token::JoinToken;
+use kontiki_cluster::upgrade::release::keys::{KEYS_FILE, ReleaseKeys};
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A progress message is printed once per this many failed readiness checks.
@@ -174,7 +174,7 @@ impl<A> Installer<A> {
         std::fs::create_dir_all(&unit_dir).with_context(|| format!("cannot create {unit_dir}"))?;
         write_public(path.as_ref(), &text)?;
         eprintln!("starting {name}");
-        crate::host::systemctl::enable(&self.prefix, path.as_ref())?;
+        kontiki_cluster::host::systemctl::enable(&self.prefix, path.as_ref())?;
         systemctl(&["restart", &name])?;
         let mut last_error = anyhow!("no response");
         let wait_until_ready = async {

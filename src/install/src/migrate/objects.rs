@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::json::str_at;
 use anyhow::Result;
 use bytes::Bytes;
 use kontiki_apiserver::{ImportError, Imported, ObjectImporter};
 use kontiki_base::local_storage;
+use kontiki_cluster::json::str_at;
 use kontiki_store::snapshot::entries::{Entries, Entry};
 use kontiki_tree::ToValue as _;
 use serde_json::{Value, json};
 
 use super::k3s_objects::K3sObjects;
 use super::old_settings::SettingsSources;
-use crate::pki::certificate::{format_time, random_bytes, unix_now};
+use kontiki_cluster::pki::certificate::{format_time, random_bytes, unix_now};
 
 /// Maximum number of undecodable objects that are named.
 const MAX_NAMED_FAILURES: usize = 10;

@@ -8,12 +8,12 @@ use kontiki_control::cluster_network::ClusterNetwork;
 
 use super::installer::Installer;
 use super::preflight;
-use crate::client::machines::FailoverClient;
-use crate::config::server::ServerArgs;
 use crate::doctor::machine::Machine;
 use crate::doctor::network::unreachable_servers;
-use crate::host::address;
-use crate::store::config::peer_listen_address;
+use kontiki_cluster::client::machines::FailoverClient;
+use kontiki_cluster::config::server::ServerArgs;
+use kontiki_cluster::host::address;
+use kontiki_cluster::store::config::peer_listen_address;
 
 fn ports(args: &ServerArgs) -> [(&'static str, SocketAddr); 3] {
     [

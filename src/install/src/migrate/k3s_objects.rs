@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::json::str_at;
+use kontiki_cluster::json::str_at;
 use serde_json::{Value, json};
 
 const NODE_FINALIZERS: &[&str] = &[

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 
-use crate::pki::cluster_key::{KeyFile, KeyRecord, KeySet};
-use crate::pki::recovery_key::RecoveryKey;
+use kontiki_cluster::pki::cluster_key::{KeyFile, KeyRecord, KeySet};
+use kontiki_cluster::pki::recovery_key::RecoveryKey;
 
 /// The recovery key that the operator has given, or else a new one.
 pub(super) struct OperatorKey {

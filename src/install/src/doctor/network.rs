@@ -13,8 +13,8 @@ use kontiki_node::network::{ROUTE_PROTOCOL, VXLAN_PORT, find_blocking_firewalls}
 use tokio::net::TcpStream;
 
 use super::report::{Check, Finding};
-use crate::config::network::join_list;
-use crate::host::address;
+use kontiki_cluster::config::network::join_list;
+use kontiki_cluster::host::address;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Name prefixes of the devices to which CNI plugins and Service proxies give cluster addresses.

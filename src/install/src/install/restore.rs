@@ -13,20 +13,22 @@ use super::installer::Installer;
 use super::keys::OperatorKey;
 use super::later_backups;
 use super::server_host::{self, PortCheck};
-use crate::backup::restore::RestoreSource;
-use crate::backup::s3::S3Args;
-use crate::config::policy::Policy;
-use crate::config::server::ServerArgs;
 use crate::doctor::report::Check;
-use crate::host::environment::{process_variables, read_env_file, server_env_file};
-use crate::host::paths::{PKI_DIR, STORE_DIR};
-use crate::lifecycle::policy_record;
-use crate::lifecycle::records::{CAS_KEY, CLUSTER_KEY_KEY, EPOCH_KEY, NETWORK_KEY, POLICY_KEY};
-use crate::lifecycle::removals;
-use crate::migrate::{Migration, is_upstream_snapshot};
-use crate::pki::ca::{CaKind, CaSet, Predecessor};
-use crate::pki::certificate::random_bytes;
-use crate::pki::cluster_key::{KeyRecord, KeySet};
+use crate::migrate::Migration;
+use kontiki_cluster::backup::restore::{RestoreSource, is_upstream_snapshot};
+use kontiki_cluster::backup::s3::S3Args;
+use kontiki_cluster::config::policy::Policy;
+use kontiki_cluster::config::server::ServerArgs;
+use kontiki_cluster::host::environment::{process_variables, read_env_file, server_env_file};
+use kontiki_cluster::host::paths::{PKI_DIR, STORE_DIR};
+use kontiki_cluster::lifecycle::policy_record;
+use kontiki_cluster::lifecycle::records::{
+    CAS_KEY, CLUSTER_KEY_KEY, EPOCH_KEY, NETWORK_KEY, POLICY_KEY,
+};
+use kontiki_cluster::lifecycle::removals;
+use kontiki_cluster::pki::ca::{CaKind, CaSet, Predecessor};
+use kontiki_cluster::pki::certificate::random_bytes;
+use kontiki_cluster::pki::cluster_key::{KeyRecord, KeySet};
 
 const PLAINTEXT_WARNING: &str = "the server will store encrypted objects of the snapshot in \
     plaintext, because --encryption-provider-config has `identity` first for their resource, or \
@@ -179,7 +181,7 @@ impl Restore {
             .value(str::from_utf8(SERVICE_ALLOCATION_KEY)?)?
             .is_some();
         let stored = self.source.value(NETWORK_KEY)?;
-        crate::lifecycle::network::from_stored(stored.as_deref(), has_services)
+        kontiki_cluster::lifecycle::network::from_stored(stored.as_deref(), has_services)
     }
 
     /// Returns the number of the epoch in which the snapshot was saved.

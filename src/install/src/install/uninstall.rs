@@ -12,13 +12,13 @@ use kontiki_node::uninstall::{InstalledNode, remove_path};
 use kontiki_node::volumes::{TRASH_DIR, local_volumes_dir};
 use kontiki_proto::settings_file::expand_home;
 
-use crate::client::network::load_saved;
-use crate::config::file::{ConfigFile, Settings};
-use crate::host::paths::{CONFIG_PATH, STORE_DIR, default_prefix};
-use crate::host::systemctl::systemctl;
-use crate::upgrade::installation::Installation;
-use crate::upgrade::release::keys::KEYS_FILE;
-use crate::upgrade::trial;
+use kontiki_cluster::client::network::load_saved;
+use kontiki_cluster::config::file::{ConfigFile, Settings};
+use kontiki_cluster::host::paths::{CONFIG_PATH, STORE_DIR, default_prefix};
+use kontiki_cluster::host::systemctl::systemctl;
+use kontiki_cluster::upgrade::installation::Installation;
+use kontiki_cluster::upgrade::release::keys::KEYS_FILE;
+use kontiki_cluster::upgrade::trial;
 
 /// What Kontiki creates in a data directory. A trailing `*` matches any suffix. In a directory that
 /// the user chose, nothing else is removed.
@@ -227,7 +227,9 @@ impl Service {
     /// Returns the files that were not removed because they are not Kontiki's.
     async fn uninstall(&self) -> Result<Vec<PathBuf>> {
         self.remove_unit()?;
-        if let Some(pid) = crate::store::lock::lock_holder_pid(&self.data_dir.join(STORE_DIR))? {
+        if let Some(pid) =
+            kontiki_cluster::store::lock::lock_holder_pid(&self.data_dir.join(STORE_DIR))?
+        {
             bail!("a server is still running outside systemd, as process {pid}: stop it first");
         }
         if let Some(node) = &self.node {

@@ -6,8 +6,8 @@ use clap::Args;
 use kontiki_machinery::duration_flags::parse_secs;
 use kontiki_store::snapshot::changes::RestorePoint;
 
-use crate::backup::point::parse_restore_point;
-use crate::config::heading;
+use kontiki_cluster::backup::point::parse_restore_point;
+use kontiki_cluster::config::heading;
 
 /// Flags that `install` rejects, because it sets them itself or an installed machine does not use
 /// them.

@@ -17,13 +17,13 @@ use tonic::transport::Channel;
 
 use super::installer::Installer;
 use super::systemd::systemctl;
-use crate::config::server::ServerArgs;
-use crate::host::address::local_url;
-use crate::host::paths::STORE_DIR;
-use crate::lifecycle::installed::InstalledServer;
-use crate::pki::certificate::unix_now;
-use crate::pki::leaf::LeafCert;
-use crate::store::lock::lock_holder_pid;
+use kontiki_cluster::config::server::ServerArgs;
+use kontiki_cluster::host::address::local_url;
+use kontiki_cluster::host::paths::STORE_DIR;
+use kontiki_cluster::lifecycle::installed::InstalledServer;
+use kontiki_cluster::pki::certificate::unix_now;
+use kontiki_cluster::pki::leaf::LeafCert;
+use kontiki_cluster::store::lock::lock_holder_pid;
 
 /// The time that a member has to show that it is running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

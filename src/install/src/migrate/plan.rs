@@ -8,28 +8,18 @@ use kontiki_apiserver::{ClusterKeys, ObjectImporter};
 use kontiki_base::format;
 use kontiki_control::plural::counted;
 use kontiki_registry::admission::node_port::NodePortRange;
-use kontiki_registry::protobuf::is_enveloped;
 use kontiki_store::snapshot::entries::Entries;
 use yaml_serde::Value;
 
 use super::objects::Objects;
 use super::old_pki::{K3S, OldPki};
 use super::old_settings::{BACKEND_FLAG, Found, ISSUER_FLAG, REQUIRED_FLAGS};
-use crate::backup::restore::RestoreSource;
-use crate::config::file::Settings;
-use crate::config::server::ServerArgs;
-use crate::pki::ca::{CaSet, Predecessor};
+use kontiki_cluster::config::file::Settings;
+use kontiki_cluster::config::server::ServerArgs;
+use kontiki_cluster::pki::ca::{CaSet, Predecessor};
 
 /// The flags that take a list. The others get the first value that was found.
 const LIST_FLAGS: [&str; 3] = [REQUIRED_FLAGS[0], REQUIRED_FLAGS[1], ISSUER_FLAG];
-
-/// Returns whether kube-apiserver wrote the snapshot's objects.
-pub(crate) fn is_upstream_snapshot(source: &RestoreSource) -> Result<bool> {
-    // With `*.*` in its EncryptionConfiguration, only the second test recognizes a cluster.
-    let namespace = source.value("/registry/namespaces/kube-system")?;
-    Ok(namespace.is_some_and(|value| is_enveloped(&value))
-        || source.value("/registry/ranges/servicenodeports")?.is_some())
-}
 
 /// A converted cluster that has not been written yet.
 pub(crate) struct Migration {

@@ -8,11 +8,11 @@ use kontiki_node::host::netlink::Netlink;
 
 use super::installer::Installer;
 use super::preflight;
-use crate::client::machines::FailoverClient;
-use crate::config::server::ServerArgs;
 use crate::doctor;
 use crate::doctor::report::{Check, Severity};
-use crate::host::paths::STORE_DIR;
+use kontiki_cluster::client::machines::FailoverClient;
+use kontiki_cluster::config::server::ServerArgs;
+use kontiki_cluster::host::paths::STORE_DIR;
 
 const SETTING: &str = "floating-address";
 const RANGES_SETTING: &str = "load-balancer-ranges";

@@ -7,10 +7,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::PublicKeyData as _;
 
-use crate::pki::ca::{CaKeyPair, FrontProxyCa};
-use crate::pki::certificate::{Certificate, format_time, unix_now};
-use crate::pki::foreign_key;
-use crate::pki::key_files::{read_blocks, read_public_keys};
+use kontiki_cluster::pki::ca::{CaKeyPair, FrontProxyCa};
+use kontiki_cluster::pki::certificate::{Certificate, format_time, unix_now};
+use kontiki_cluster::pki::foreign_key;
+use kontiki_cluster::pki::key_files::{read_blocks, read_public_keys};
 
 /// The file names of one distribution. A CA is a stem to which `.crt` and `.key` are appended.
 pub(super) struct Layout {

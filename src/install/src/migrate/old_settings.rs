@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::json::{list_at, str_at};
+use kontiki_cluster::json::{list_at, str_at};
 use serde_json::Value;
 
 use super::kubeadm_flags::{self, Flag};

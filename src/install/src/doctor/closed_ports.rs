@@ -7,7 +7,7 @@ use std::process::Command;
 use kontiki_machinery::cidr::IpFamily;
 
 use super::report::{Check, Finding};
-use crate::config::network::join_list;
+use kontiki_cluster::config::network::join_list;
 
 /// Checks the TCP listeners that other machines and pods must reach.
 pub(super) fn check(family: IpFamily, listeners: &[SocketAddr]) -> Option<Finding> {

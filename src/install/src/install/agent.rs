@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::json::{list_at, str_at};
 use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::Client;
+use kontiki_cluster::json::{list_at, str_at};
 use kontiki_control::Kind;
 use kontiki_control::cluster_network::{Backend, ClusterNetwork};
 use kontiki_control::proxy::reserved::DEFAULT_PROXY_METRICS_ADDRESS;
@@ -21,14 +21,14 @@ use serde_json::Value;
 use super::args::AgentInstallArgs;
 use super::installer::{Installer, SettingsParser};
 use super::preflight;
-use crate::client::cert_manager::CertManager;
-use crate::config::agent::AgentArgs;
-use crate::config::file::Settings;
 use crate::doctor::machine::Machine;
 use crate::doctor::network::{NodePorts, check_node_ports, check_ports};
 use crate::doctor::runtime::{cni_files, describe_runtime, find_runtime};
-use crate::host::address;
-use crate::host::paths::{PKI_DIR, REGISTERED_MARKER};
+use kontiki_cluster::client::cert_manager::CertManager;
+use kontiki_cluster::config::agent::AgentArgs;
+use kontiki_cluster::config::file::Settings;
+use kontiki_cluster::host::address;
+use kontiki_cluster::host::paths::{PKI_DIR, REGISTERED_MARKER};
 
 const SIMULATE_PODS: &str = "simulate-pods";
 
@@ -81,13 +81,13 @@ pub async fn run(
         let dir = dir.context("cannot read the container runtime's configuration")?;
         policy.registries.check_hosts_dir(dir.as_deref())?;
     }
-    let cert_manager = crate::config::node_address::cert_manager(&args)?;
+    let cert_manager = kontiki_cluster::config::node_address::cert_manager(&args)?;
     if !installer.is_reinstall || installer.token.is_some() {
         eprintln!("joining {} as {}", args.servers.join(","), args.name);
     }
     let network = Box::pin(check_host(&mut installer, &cert_manager)).await?;
     cert_manager.enroll(installer.token.as_ref()).await?;
-    crate::client::network::save(&args.data_dir, &network)?;
+    kontiki_cluster::client::network::save(&args.data_dir, &network)?;
     if simulates_pods {
         record_simulation(&mut installer, &args)?;
     }
@@ -162,7 +162,7 @@ async fn check_host(
     let mut client = connected.map_err(preflight::with_advertise_hint)?;
     let (cluster, network) = preflight::describe_cluster(&mut client).await?;
     if let Some(ip) = cert_manager.address {
-        crate::config::node_address::network_config(&args, network.clone(), ip)?;
+        kontiki_cluster::config::node_address::network_config(&args, network.clone(), ip)?;
     }
     let listener = (!installer.is_reinstall).then_some(("listen", args.listen));
     let machine = Machine {
