@@ -121,14 +121,17 @@ const PRECONDITIONS: &[Step] = &[
     step("workflows", &["require actionlint", "actionlint"]),
 ];
 
-/// One step for each released commit.
+/// The last release is upgraded while it serves, and earlier ones after a full stop. Version 0.1.0
+/// installs no machines; the tests in `released_data` open what it has stored.
 #[rustfmt::skip]
 const UPGRADES: &[Step] = &[
-    // This version has no CSI volumes, which the other test needs.
-    step("upgrade-0.1.0", &[BUILD, ".ci/release/check-upgrade 83e6ec423666 rolling_upgrade"]),
-    step("upgrade-0.2.0", &[BUILD, ".ci/release/check-upgrade 577303595b4b"]),
-    step("upgrade-0.3.0", &[BUILD, ".ci/release/check-upgrade 7c51ebf3e95a"]),
-    step("upgrade-0.4.0", &[BUILD, ".ci/release/check-upgrade 05035117b31f"]),
+    step("upgrade-0.2.0", &[BUILD, ".ci/release/check-upgrade 577303595b4b versions::installed"]),
+    step("upgrade-0.3.0", &[BUILD, ".ci/release/check-upgrade 7c51ebf3e95a versions::installed"]),
+    step("upgrade-0.4.0", &[
+        BUILD,
+        ".ci/release/check-upgrade 05035117b31f versions::installed",
+        ".ci/release/check-upgrade 05035117b31f",
+    ]),
 ];
 
 #[rustfmt::skip]
@@ -141,7 +144,7 @@ const SLOW_CHECKS: &[Step] = &[
         "cargo nextest run --locked --workspace --ignore-default-filter -E 'not default()'",
         "cargo nextest run --locked --workspace --run-ignored only -E 'not ( \
          binary_id(kontiki-apiserver::memory) | test(/^(sim|upstream_parity)::/) \
-         | test(/^upgrade::[a-z_]+$/) \
+         | test(/^upgrade::(versions::installed)?[a-z_]+$/) \
          | test(scale_demo) | test(external_client_can_use_the_sockets))'",
     ]),
     step("scale-demo", &[
@@ -212,6 +215,7 @@ const SLOW_CHECKS: &[Step] = &[
         OPTIMIZED,
         "kontiki chaos sim --plan false-alarms --from 1 --seeds 3 --out target",
     ]),
+    step("sim-upgrades", &[OPTIMIZED, "kontiki chaos sim --upgrades --from 1 --seeds 500"]),
     step("sim-black-friday", &[OPTIMIZED, "kontiki chaos replay 0 --plan black-friday"]),
     step("sim-long-running", &[OPTIMIZED, "kontiki chaos replay 0 --plan long-running"]),
     // With a target directory of its own, so that target/release/kontiki never has mutants.
@@ -275,7 +279,7 @@ mod tests {
             .lines()
             .filter_map(|line| line.strip_prefix("## ")?.split(' ').next())
             .filter(|version| version.starts_with(char::is_numeric));
-        for version in versions.filter(|version| *version != env!("CARGO_PKG_VERSION")) {
+        for version in versions.filter(|v| !["0.1.0", env!("CARGO_PKG_VERSION")].contains(v)) {
             let name = format!("upgrade-{version}");
             assert!(
                 UPGRADES.iter().any(|step| step.name == name),

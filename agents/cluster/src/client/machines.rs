@@ -74,7 +74,7 @@ pub(crate) fn server_urls(description: &Description) -> Vec<String> {
 pub struct ServerFailure {
     description: String,
     /// Whether a server answered with a certificate that is not valid.
-    pub(crate) has_invalid_certificate: bool,
+    pub has_invalid_certificate: bool,
 }
 
 fn describe_failure(url: &str, status: &Status) -> ServerFailure {
