@@ -5,9 +5,10 @@
 //! checkers share no code with the state machine under test, because a model that imports the
 //! implementation would also reproduce its bugs.
 //!
+//! The faults are defined in [`kontiki_experiment::fault`].
+//!
 //! In the order of a run:
 //! - [`cli`]: the `kontiki chaos` command line.
-//! - [`catalogue`]: every fault, with its targets and the modes that can inject it.
 //! - [`plan`]: topology, workload, faults and expectations of a run, from a file or built in.
 //! - [`sim`]: simulation mode, which runs the real store deterministically from a seed.
 //! - [`real`]: real-process mode, which runs the real binary and injects faults into its processes.
@@ -27,9 +28,10 @@
 //! - [`mutants`]: the catalogue of deliberately injected bugs.
 //! - [`score`]: how many of them the simulation catches.
 
-pub mod catalogue;
 pub mod check;
 pub mod cli;
+#[cfg(test)]
+mod fault_name_tests;
 pub mod history;
 pub mod load;
 mod manifests;

@@ -12,7 +12,6 @@ use crate::check::{self, CHECKS, Evaluator, Outcome, Violation};
 use crate::history::{Conclusion, FaultOutcome, History, OpResponse, ProbeResult};
 use crate::measure::impact::{FaultImpact, Percentiles};
 use crate::measure::{impact, recovery, service};
-use crate::plan::application::label_of;
 use crate::plan::{Mode, Plan};
 
 /// The overall result of a run, ordered from best to worst.
@@ -164,10 +163,7 @@ impl Findings {
 
     /// Adds the results of the user's probes, and the faults on the application that had no effect.
     pub fn add_experiment(&mut self, plan: &Plan, run: &Run) {
-        let mut spec = plan.experiment();
-        for entry in &mut spec.schedule {
-            entry.id = label_of(entry);
-        }
+        let spec = plan.experiment();
         self.vacuous.extend(
             run.gaps(&spec)
                 .into_iter()
@@ -265,10 +261,11 @@ impl Findings {
             .iter()
             .filter(|_| !plan.application.is_empty())
         {
-            let mut own = history
-                .faults
-                .iter()
-                .filter(|fault| fault.kind == entry.fault.name() && fault.detail == entry.label());
+            let mut own = history.faults.iter().filter(|fault| {
+                fault.kind == entry.fault.kind()
+                    && fault.pods.is_empty()
+                    && fault.detail == entry.label()
+            });
             if !own.any(|fault| matches!(fault.outcome, FaultOutcome::Installed { .. })) {
                 self.vacuous
                     .push(format!("{} never took effect", entry.label()));
@@ -522,6 +519,8 @@ const MAX_LINES_SHOWN: usize = 20;
 
 #[cfg(test)]
 mod tests {
+    use kontiki_experiment::fault::FaultKind;
+
     use super::*;
     use crate::history::FaultRecord;
     use crate::plan::builtin;
@@ -579,7 +578,7 @@ mod tests {
             (findings.verdict(), findings.vacuous.len()),
             (Verdict::Vacuous, 3)
         );
-        history.faults.push(FaultRecord::default());
+        history.faults.push(FaultRecord::new(FaultKind::Crash));
         let mut findings = Findings::default();
         findings.evaluate_run(&plan, &history, &[], 0, &Ok(Duration::ZERO));
         assert_eq!(findings.verdict(), Verdict::Invalid);

@@ -47,7 +47,7 @@ topology: {servers: 1, nodes: 1}
 manifests: [web.yaml]
 schedule:
 - {when: {at: 1s}, where: any-node, fault: agent-crash, for: 1s}
-- {when: {at: 6s}, where: {pods: {selector: app=web}}, fault: pod-pause, for: 6s}
+- {when: {at: 6s}, where: {pods: {selector: app=web}}, fault: pause, for: 6s}
 probes:
 - {name: serves, check: {http: {service: web, port: 8080}}, timeout: 2s, every: 500ms}
 - {name: listed, check: {command: [kubectl, get, pod, web]}, final: true}
@@ -133,8 +133,7 @@ fn operator_that_repeats_a_create_is_caught_and_its_correction_passes() {
         .find_map(|line| line.strip_prefix("  reproduce: "));
     assert_prints(&shell(dir, reproduce.unwrap()), &[symptom, "exit 1"]);
 
-    let faults =
-        "--fault down@1 --fault kill@1:create:secrets:1 --fault lost-response@1:patch:configmaps:1";
+    let faults = "--fault down@1 --fault client-kill@1:create:secrets:1 --fault lost-response@1:patch:configmaps:1";
     let corrected = format!("kontiki chaos operator --settle 2s {faults} -- sh operator.sh name");
     assert_prints(&shell(dir, &corrected), &["pass: 1 passed", "exit 0"]);
 
@@ -231,7 +230,7 @@ fn operator_in_a_pod_is_killed_after_its_write() {
         &shell(dir.path(), "kontiki image demo --output demo.tar"),
         &["exit 0"],
     );
-    let faults = "--fault down@1 --fault kill@1:create:secrets:1";
+    let faults = "--fault down@1 --fault client-kill@1:create:secrets:1";
     let output = shell(
         dir.path(),
         &format!("kontiki chaos operator --settle 2s --timeout 30s {faults}"),
@@ -325,7 +324,7 @@ fn replay_of_a_file_refuses_the_flags_of_a_seed() {
 /// Runs `kontiki chaos real --target` on the cluster of another test.
 pub(crate) fn assert_target_run_injects_and_cleans_up(cluster: &Cluster) {
     let kubeconfig = cluster.file("kubeconfig");
-    let line = "chaos real --allow delete-pods --every 2s --duration 4s -o json --target";
+    let line = "chaos real --allow pod-delete --every 2s --duration 4s -o json --target";
     let args: Vec<_> = line.split(' ').chain(kubeconfig.to_str()).collect();
     let output = cluster.kontiki_as_admin(&args);
     assert_prints(&output, &["1 node; allowed faults: pod-delete;"]);

@@ -119,7 +119,7 @@ fn experiment_passes_admission_and_flow_control_as_its_author() {
     for (name, spec, kind) in [
         ("delete", json!({"schedule": deletes}), "Pod"),
         ("kill", fault("container-kill"), "Pod"),
-        ("pause", fault("pod-pause"), "Pod"),
+        ("pause", fault("pause"), "Pod"),
         ("exec", probe(&exec), "PodExecOptions"),
         ("http", probe(&http), "PodPortForwardOptions"),
     ] {

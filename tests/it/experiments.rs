@@ -144,26 +144,21 @@ fn each_fault_breaks_only_its_target_and_ends_with_its_experiment() {
     let from_client =
         json!({"peer": {"selector": "app=client"}, "ports": [8081], "direction": "in"});
     for (fault, target, broken, intact) in [
+        (json!({"partition": to_service}), &client, port_a, port_b),
+        (json!({"partition": from_client}), &web, port_b, port_a),
         (
-            json!({"pod-partition": to_service}),
-            &client,
-            port_a,
-            port_b,
-        ),
-        (json!({"pod-partition": from_client}), &web, port_b, port_a),
-        (
-            json!({"pod-delay": {"by": "2s", "ports": [8080]}}),
+            json!({"delay": {"by": "2s", "ports": [8080]}}),
             &web,
             port_a,
             port_b,
         ),
         (
-            json!({"pod-loss": {"percent": 99, "ports": [8080]}}),
+            json!({"loss": {"percent": 99, "ports": [8080]}}),
             &web,
             port_a,
             port_b,
         ),
-        (json!("pod-pause"), &container_a, port_a, port_b),
+        (json!("pause"), &container_a, port_a, port_b),
         (
             json!({"dns-error": {"names": ["web"]}}),
             &client,
@@ -200,11 +195,11 @@ fn each_fault_breaks_only_its_target_and_ends_with_its_experiment() {
     }
 
     // The end of another fault makes the kernel drop the packets that a delay holds.
-    let delay = json!({"pod-delay": {"by": "2s", "ports": [8080]}});
+    let delay = json!({"delay": {"by": "2s", "ports": [8080]}});
     kubectl_with(cluster, "create", &long_fault(&delay, &web)).expect_ok();
     eventually("the delay takes effect", || !works(cluster, port_a));
     std::thread::scope(|scope| {
-        let other = scope.spawn(|| inject(cluster, "pod-partition ports=[9] -l app=web --for 1s"));
+        let other = scope.spawn(|| inject(cluster, "partition ports=[9] -l app=web --for 1s"));
         while !other.is_finished() {
             works(cluster, port_a);
         }
@@ -234,7 +229,7 @@ fn each_fault_breaks_only_its_target_and_ends_with_its_experiment() {
         &inject(cluster, "volume-full volume=shared -l app=client"),
         "the node's own disk",
     );
-    assert_fails_with(&inject(cluster, "pod-pause -l app=none"), "no running pod");
+    assert_fails_with(&inject(cluster, "pause -l app=none"), "no running pod");
 }
 
 #[test]
@@ -248,7 +243,7 @@ fn failing_probe_aborts_a_fault_and_a_lease_ends_without_renewal() {
     let http = json!({"http": {"service": "web", "port": 8080}});
     let exec = json!({"exec": {"selector": "app=client", "command": ["/demo", "exit", "0"]}});
     let spec = json!({
-        "schedule": [{"fault": "pod-pause", "where": target, "for": "5m"}],
+        "schedule": [{"fault": "pause", "where": target, "for": "5m"}],
         "probes": [
             {"name": "a", "check": http, "timeout": "1s", "during": {"outage": "2s"}},
             {"name": "b", "check": {"tcp": {"service": "web", "port": 8081}}, "timeout": "20s"},
@@ -270,7 +265,7 @@ fn failing_probe_aborts_a_fault_and_a_lease_ends_without_renewal() {
     // This is what a node is left with when all servers die.
     let pod = cri.kubectl("get pod web -o jsonpath={.metadata.uid},{.spec.nodeName}");
     let (uid, node) = pod.split_once(',').unwrap();
-    for fault in ["pod-pause", "pod-partition"] {
+    for fault in ["pause", "partition"] {
         let lease = json!({
             "namespace": "default",
             "podUid": uid,
@@ -404,7 +399,7 @@ fn experiment_needs_rights_and_stays_in_its_namespace() {
     });
 
     let other_account = json!({"client": {"namespace": "default", "serviceaccount": "default"}});
-    let other_peer = json!({"pod-partition": {"peer": {"namespace": "default", "service": "a"}}});
+    let other_peer = json!({"partition": {"peer": {"namespace": "default", "service": "a"}}});
     let mut cluster_scoped = delete_pods(json!({}));
     cluster_scoped["kind"] = json!("ClusterExperiment");
     for (object, expected) in [
@@ -453,7 +448,7 @@ fn experiment_needs_rights_and_stays_in_its_namespace() {
         &inject(&cluster, "pod-delete -n team --count all"),
         "--max-experiment-pods",
     );
-    assert_fails_with(&inject(&cluster, "pod-pause -n team"), "simulated");
+    assert_fails_with(&inject(&cluster, "pause -n team"), "simulated");
     assert_fails_with(&inject(&cluster, "delay by=1s by=2s"), "conflicts with");
     let outside = || kubectl(&cluster, "get pods -o name").expect_ok();
     let before = outside();

@@ -16,10 +16,10 @@ use kontiki_control::controllers::workload::cronjob::next_start_in_utc;
 use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta};
 use kontiki_experiment::author::{self, Author};
-use kontiki_experiment::crd;
 use kontiki_experiment::spec::Spec;
 use kontiki_experiment::status::{Phase, PodRef, Run};
 use kontiki_experiment::validate::{self, Scope};
+use kontiki_experiment::{crd, migrate};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -335,6 +335,8 @@ impl Experiment {
         let Some(mut object) = self.read().await else {
             return;
         };
+        // Until an upgrade is final, the object may have the names that version 0.4.0 stored.
+        migrate::rename_faults(&mut object);
         let actor = self.actor(&object).map_err(|error| error.to_string());
         let mut status: Status =
             serde_json::from_value(object["status"].take()).unwrap_or_default();

@@ -11,7 +11,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::Client;
 use kontiki_client::api::DeleteOptions;
 use kontiki_control::{Kind, meta};
-use kontiki_experiment::fault::Fault;
+use kontiki_experiment::fault::{Effect, Fault};
 use kontiki_experiment::lease::{ClientLease, LeaseTerm, PodLease};
 use kontiki_experiment::rng::PlanRng;
 use kontiki_experiment::spec::{Entry, Injection};
@@ -202,10 +202,10 @@ impl Injector<'_> {
     }
 
     async fn inject(&self, pods: &[PodRef]) -> Vec<Progress> {
-        if *self.ctx.is_stopped.borrow() && self.entry.fault.is_instant() {
+        if *self.ctx.is_stopped.borrow() && self.entry.fault.has(Effect::Instant) {
             return Vec::new();
         }
-        let grace = if self.entry.fault.is_instant() {
+        let grace = if self.entry.fault.has(Effect::Instant) {
             MAX_LATENESS
         } else {
             Duration::ZERO
@@ -267,7 +267,7 @@ impl Injector<'_> {
         let now = millis(self.ctx.now());
         self.update(|status| {
             status.hits = hits;
-            status.end_ms = if self.entry.fault.is_instant() {
+            status.end_ms = if self.entry.fault.has(Effect::Instant) {
                 status.start_ms
             } else {
                 status.end_ms.min(now)

@@ -2,17 +2,19 @@
 
 use std::collections::BTreeSet;
 
+use kontiki_experiment::fault::FaultKind;
+
 use crate::history::{FaultOutcome, FaultRecord, History, Nanos};
 
 /// Faults that delay no request to the store and no heartbeat, whichever servers they hit.
-const HARMLESS_FAULTS: &[&str] = &[
-    "clock-jump",
-    "clock-drift",
-    "dependency",
-    "reconcile-bug",
-    "compact",
-    "flush",
-    "transfer",
+const HARMLESS_FAULTS: &[FaultKind] = &[
+    FaultKind::ClockJump,
+    FaultKind::ClockDrift,
+    FaultKind::Dependency,
+    FaultKind::ReconcileBug,
+    FaultKind::Compact,
+    FaultKind::Flush,
+    FaultKind::Transfer,
 ];
 /// After its repair, a server needs this long to start and catch up.
 const CATCH_UP_TIME: Nanos = 5_000_000_000;
@@ -21,7 +23,7 @@ const CATCH_UP_TIME: Nanos = 5_000_000_000;
 pub(super) fn impairs_servers(fault: &FaultRecord) -> bool {
     !matches!(fault.outcome, FaultOutcome::Skipped { .. })
         && fault.nodes.is_empty()
-        && !HARMLESS_FAULTS.contains(&fault.name())
+        && !HARMLESS_FAULTS.contains(&fault.kind)
 }
 
 /// Returns whether these faults of servers together hit only a minority of them.

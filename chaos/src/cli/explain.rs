@@ -4,14 +4,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use kontiki_cluster::cli::OutputArgs;
-use kontiki_experiment::fault as application;
+use kontiki_experiment::fault::{Fault, FaultKind, MODES, name_in_plans};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use crate::catalogue::{self, FaultInfo, MODES};
 use crate::check::{CHECKS, Evaluator, Violation};
 use crate::mutants;
-use crate::plan::fault::{Fault, name_in_plans};
 use crate::plan::{Entry, Plan, builtin, matrix};
 use crate::sim::schedule::scenario::SCENARIOS;
 
@@ -76,8 +74,12 @@ pub(super) fn run(name: &str, output: OutputArgs) -> anyhow::Result<()> {
 
 /// Returns every meaning of `name`, and then the faults that it uses if it is a plan or an entry.
 fn explain(name: &str) -> Vec<Topic> {
-    let faults = catalogue::all().filter(|info| info.names().any(|known| known == name));
-    let mut found: Vec<_> = faults.map(fault_topic).collect();
+    // Flags that take no parameters have the status code in the name, as in `error-409`.
+    let code = name
+        .strip_prefix("error-")
+        .and_then(|code| code.parse::<u16>().ok());
+    let fault = FaultKind::from_name(name).or(code.map(|_| FaultKind::ApiError));
+    let mut found = Vec::from_iter(fault.map(fault_topic));
     found.extend(topics().into_iter().filter(|topic| topic.name == name));
     let mut entries = builtin::plan(name).map_or_else(Vec::new, |plan| plan.schedule);
     if found.is_empty()
@@ -90,11 +92,10 @@ fn explain(name: &str) -> Vec<Topic> {
         ));
         entries.push(entry);
     }
-    let mut used: BTreeSet<_> = entries.iter().map(|entry| entry.fault.name()).collect();
-    used.remove(name);
+    let used: BTreeSet<_> = entries.iter().map(|entry| entry.fault.kind()).collect();
     found.extend(
         used.into_iter()
-            .filter_map(catalogue::find)
+            .filter(|kind| Some(*kind) != fault)
             .map(fault_topic),
     );
     found
@@ -152,10 +153,10 @@ pub(super) fn join_names(values: &[impl Serialize]) -> String {
         .join(", ")
 }
 
-pub(super) fn fault_topic(info: &FaultInfo) -> Topic {
+pub(super) fn fault_topic(kind: FaultKind) -> Topic {
+    let info = kind.info();
     let prerequisites: Vec<_> = info.prerequisites.iter().map(|p| p.description()).collect();
     let mut topic = Topic::new("fault", info.name, info.description)
-        .with("aliases", &info.aliases.join(", "))
         .with("targets", &join_names(info.targets))
         .with("modes", &join_names(info.modes))
         .with("limitation", info.limitation)
@@ -163,24 +164,21 @@ pub(super) fn fault_topic(info: &FaultInfo) -> Topic {
         .with("healing", info.healing)
         .with("proof", info.proof)
         .with("prerequisites", &prerequisites.join("; "));
-    topic.details.extend(parameters::<Fault>(info.name, ""));
-    if let Some(on_pods) = application::find(info.name) {
-        let is_shared = Fault::from_name(info.name).is_some();
-        let suffix = if is_shared { " (pods)" } else { "" };
-        topic = topic.with(
-            &format!("proof{suffix}"),
-            &format!("the number of {}", on_pods.hits),
-        );
-        topic
-            .details
-            .extend(parameters::<application::Fault>(info.name, suffix));
+    if !info.hits.is_empty() {
+        let label = if kind.is_on_machines() {
+            "proof (pods)"
+        } else {
+            "proof"
+        };
+        topic = topic.with(label, &format!("the number of {}", info.hits));
     }
+    topic.details.extend(parameters(info.name));
     topic
 }
 
-/// Returns a label and a description for each parameter that `fault` has in the enum `T`.
-fn parameters<T: schemars::JsonSchema>(fault: &str, suffix: &str) -> Vec<(String, String)> {
-    let schema = schemars::schema_for!(T).to_value();
+/// Returns a label and a description for each parameter of a fault.
+fn parameters(fault: &str) -> Vec<(String, String)> {
+    let schema = schemars::schema_for!(Fault).to_value();
     let variants = items(&schema["oneOf"]);
     let parameters = variants.filter_map(|v| v["properties"][fault]["properties"].as_object());
     let describe = |(name, parameter): (&String, &Value)| {
@@ -196,7 +194,7 @@ fn parameters<T: schemars::JsonSchema>(fault: &str, suffix: &str) -> Vec<(String
             text.push_str(&format!(" One of: {}.", join_names(&values)));
         }
         text.extend(parameter.get("default").map(|v| format!(" Default: {v}")));
-        (format!("{name}={suffix}"), text)
+        (format!("{name}="), text)
     };
     parameters.flatten().map(describe).collect()
 }
@@ -214,11 +212,9 @@ mod tests {
     }
 
     #[test]
-    fn explain_resolves_aliases_plans_and_cells() {
-        for name in ["loss", "lossy", "pod-loss"] {
-            assert_eq!(meanings(name), ["loss"]);
-        }
-        assert_eq!(meanings("kill"), ["crash", "client-kill"]);
+    fn explain_resolves_faults_plans_and_cells() {
+        assert_eq!(meanings("loss"), ["loss"]);
+        assert_eq!(meanings("error-409"), ["api-error"]);
         for (name, fault) in [
             ("leader-kill", "crash"),
             ("stale-trap", "partition"),

@@ -7,7 +7,7 @@ use clap::Args;
 use kontiki_client::kube::{KubeClient, Method, StatusError};
 use kontiki_cluster::client::select::KubeArgs;
 use kontiki_experiment::crd;
-use kontiki_experiment::fault::{self, Injector};
+use kontiki_experiment::fault::{FaultKind, Injector, Mode};
 use kontiki_experiment::status::{Phase, Run};
 use kontiki_experiment::validate::{self, Scope};
 use kontiki_proto::env::terminated;
@@ -112,7 +112,8 @@ fn parse_parameters(parameters: &[String]) -> Result<Value> {
 impl InjectArgs {
     /// Returns the spec. A flag that does not apply to the fault makes it invalid.
     fn to_spec(&self, namespace: &str) -> Result<Value> {
-        let info = fault::find(&self.fault).with_context(|| {
+        let fault = FaultKind::of_mode(Mode::Experiment).find(|kind| kind.name() == self.fault);
+        let info = fault.map(FaultKind::info).with_context(|| {
             format!(
                 "{:?} is not a fault on pods or API clients; see `kontiki chaos list`",
                 self.fault
@@ -133,7 +134,7 @@ impl InjectArgs {
         if let Some(fields) = target.as_object_mut() {
             fields.retain(|_, value| !value.is_null());
         }
-        let kind = if info.injector == Injector::Server {
+        let kind = if info.injector == Some(Injector::Server) {
             "client"
         } else {
             "pods"

@@ -1,13 +1,14 @@
 //! The command `kontiki chaos list`.
 
 use kontiki_cluster::cli::{OutputArgs, format_table};
+use kontiki_experiment::fault::FaultKind;
 use serde_json::json;
 
 use super::explain::{Topic, join_names, topics};
-use crate::catalogue;
 
 pub(super) fn run(output: OutputArgs) -> anyhow::Result<()> {
-    let faults = catalogue::all().map(|info| {
+    let all: Vec<_> = FaultKind::ALL.iter().map(|kind| kind.info()).collect();
+    let faults = all.iter().map(|info| {
         let [name, description] = [info.name, info.description].map(str::to_owned);
         [
             name,
@@ -18,7 +19,7 @@ pub(super) fn run(output: OutputArgs) -> anyhow::Result<()> {
     });
     let mut text = format_table(["FAULT", "TARGETS", "MODES", "DESCRIPTION"], faults);
     text.push_str("Each fault that a plan can inject into machines is also a built-in plan.\n");
-    let mut json = json!({ "faults": catalogue::all().collect::<Vec<_>>() });
+    let mut json = json!({ "faults": all });
     let topics = topics();
     for kind in ["mode", "plan", "check", "rule", "mutant"] {
         let listed: Vec<&Topic> = topics.iter().filter(|topic| topic.kind == kind).collect();

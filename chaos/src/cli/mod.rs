@@ -95,7 +95,7 @@ pub enum ChaosCommand {
     List(OutputArgs),
     /// Describe a fault, a built-in plan, a check or a mutant
     Explain {
-        /// A name or alias that `kontiki chaos list` or another chaos command prints
+        /// A name that `kontiki chaos list` or another chaos command prints
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]

@@ -1,14 +1,14 @@
 //! Generates `docs/reference/faults.md` from the catalogue, and tests that the committed page is
 //! current. `UPDATE_REFERENCE=1` rewrites it.
 
+use kontiki_experiment::fault::{FaultKind, MODES};
+
 use super::explain::{fault_topic, join_names};
-use crate::catalogue::{self, MODES};
 
 const INTRO: &str = "# Fault reference
 
 This page is generated from the fault catalogue, and has the same content as `kontiki chaos explain \
-FAULT`. An alias works wherever an earlier version accepted it. Histories, schedule files, JSON \
-reports and the status of an Experiment still use aliases.
+FAULT`. A fault has the same name in plans, Experiments, schedule files, histories and reports.
 
 A plan or an Experiment gives a fault by its name (`pause`), or with parameters (`{loss: {percent: \
 20}}`). `kontiki chaos inject` takes them as `percent=20`. The rows *injection*, *healing* and \
@@ -23,7 +23,7 @@ fn page() -> String {
     let mut page = INTRO.to_owned();
     page.extend(MODES.map(|(mode, text)| format!("| `{}` | {text} |\n", join_names(&[mode]))));
     page.push_str("\n| Fault | Targets | Modes | Description |\n|---|---|---|---|\n");
-    for info in catalogue::all() {
+    for info in FaultKind::ALL.iter().map(|kind| kind.info()) {
         let cells = [
             &join_names(info.targets),
             &join_names(info.modes),
@@ -35,7 +35,7 @@ fn page() -> String {
             cells.join(" | ")
         ));
     }
-    for topic in catalogue::all().map(fault_topic) {
+    for topic in FaultKind::ALL.iter().copied().map(fault_topic) {
         page.push_str(&format!(
             "\n## {0}\n\n| `{0}` | {1} |\n|---|---|\n",
             topic.name, topic.description

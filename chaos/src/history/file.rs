@@ -422,6 +422,8 @@ impl History {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_experiment::fault::FaultKind;
+
     use super::super::ops::{Change, KvOp, KvOpResult, ObservedKv, RangeQuery};
     use super::super::record::{
         FaultOutcome, FaultRecord, FinalState, HealRecord, MemberSample, NodeActivity, NodeRecord,
@@ -501,10 +503,9 @@ mod tests {
             Record::Fault(FaultRecord {
                 id: 1,
                 at: 14,
-                kind: "kill".into(),
                 members: vec![0],
                 outcome,
-                ..FaultRecord::default()
+                ..FaultRecord::new(FaultKind::Crash)
             }),
             Record::Heal(HealRecord {
                 id: 1,

@@ -158,6 +158,10 @@ impl History {
             .unwrap_or(0)
     }
 
+    pub fn is_simulated(&self) -> bool {
+        self.header.mode == "sim"
+    }
+
     /// Returns when `fault` healed, or the end of the run if it never did.
     pub fn heal_time(&self, fault: &FaultRecord) -> Nanos {
         self.heals

@@ -1,13 +1,13 @@
 //! The record types of a history other than store operations: header, watch frames, member samples,
 //! faults and node events.
 
+use kontiki_experiment::fault::{Damage, FaultKind};
 use kontiki_experiment::status::ProbeStatus;
 use serde::{Deserialize, Serialize};
 
 use super::address::{AttemptRecord, OwnerRecord};
 use super::ops::{Change, ObservedKv, OpRequest, OpResponse};
 use super::{Nanos, Op, UsageSample};
-use crate::catalogue::{self, Damage};
 
 /// One line of a history file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -362,27 +362,25 @@ pub struct MemberSample {
 }
 
 /// An attempted fault injection.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultRecord {
     /// The fault's ID, which the matching [`HealRecord`] repeats.
     pub id: u32,
     pub at: Nanos,
-    /// The name of the fault, or an alias. Compare [`Self::name`] instead, unless a rule is about
-    /// only that form of the fault.
-    pub kind: String,
+    #[serde(deserialize_with = "kontiki_experiment::migrate::deserialize_kind")]
+    pub kind: FaultKind,
     /// The parameters that decide what the fault breaks, such as `api/in`.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub variant: String,
     /// The start and end of the failure itself, if the fault also has a preparation or a repair.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_effect: Option<(Nanos, Nanos)>,
     /// The affected members.
     pub members: Vec<usize>,
     /// The affected nodes.
     pub nodes: Vec<String>,
     /// The affected pods.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pods: Vec<String>,
     /// Further details. If not empty, this is the fault's label in the impact table.
     pub detail: String,
@@ -430,6 +428,22 @@ pub struct HealRecord {
 }
 
 impl FaultRecord {
+    /// Returns the record of a fault that has no targets and no proof yet.
+    pub fn new(kind: FaultKind) -> Self {
+        Self {
+            id: 0,
+            at: 0,
+            kind,
+            variant: String::new(),
+            in_effect: None,
+            members: Vec::new(),
+            nodes: Vec::new(),
+            pods: Vec::new(),
+            detail: String::new(),
+            outcome: FaultOutcome::default(),
+        }
+    }
+
     pub const fn took_effect(&self) -> bool {
         matches!(self.outcome, FaultOutcome::Installed { .. })
     }
@@ -439,23 +453,14 @@ impl FaultRecord {
         self.in_effect.map_or(self.at, |(from, _)| from)
     }
 
-    /// Returns the fault's name in the catalogue, which is the same in all modes.
-    pub fn name(&self) -> &str {
-        catalogue::canonical_name(&self.kind)
-    }
-
-    fn damage(&self) -> Damage {
-        catalogue::find(&self.kind).map_or(Damage::None, |info| info.damage)
-    }
-
     /// Returns whether the fault may restart the affected processes.
     pub fn restarts_processes(&self) -> bool {
-        self.damage() != Damage::None
+        self.kind.info().damage != Damage::None
     }
 
     /// Returns whether the fault erases the affected disks, or their newest data.
     pub fn wipes_disks(&self) -> bool {
-        self.damage() == Damage::DataLoss
+        self.kind.info().damage == Damage::DataLoss
     }
 }
 

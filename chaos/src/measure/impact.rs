@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_experiment::fault::FaultKind;
 use serde::Serialize;
 
 use crate::check::store::change_log::{ChangeLog, watch_matches};
@@ -25,8 +26,7 @@ const MAX_MERGE_GAP: Nanos = 100_000_000;
 pub struct FaultImpact {
     /// The name of the plan's schedule entry.
     pub label: String,
-    /// The name of the fault.
-    pub kind: String,
+    pub kind: FaultKind,
     /// Injection time, in seconds since the clients started.
     pub at_s: f64,
     /// The longest time without an acknowledged write, measured from the last write before the
@@ -172,7 +172,7 @@ pub fn measure_faults(history: &History) -> Vec<FaultImpact> {
         let write_gap = longest_gap(&acks, fault.at, until);
         impacts.push(FaultImpact {
             label: fault_label(fault).to_owned(),
-            kind: fault.kind.clone(),
+            kind: fault.kind,
             at_s: fault.at as f64 / 1e9,
             write_gap_ms: to_millis(write_gap.1 - write_gap.0),
             write_gap,
@@ -198,7 +198,7 @@ struct MergedFault<'a> {
 
 fn fault_label(fault: &FaultRecord) -> &str {
     if fault.detail.is_empty() {
-        &fault.kind
+        fault.kind.name()
     } else {
         &fault.detail
     }
@@ -479,9 +479,8 @@ mod tests {
             faults: vec![FaultRecord {
                 id: 1,
                 at: 2 * SECOND,
-                kind: "crash".into(),
                 outcome: FaultOutcome::Installed { proof: "p".into() },
-                ..FaultRecord::default()
+                ..FaultRecord::new(FaultKind::Crash)
             }],
             heals: vec![HealRecord {
                 id: 1,
@@ -553,8 +552,7 @@ mod tests {
     fn ineffective_faults_are_not_measured() {
         let mut history = History::default();
         history.faults.push(FaultRecord {
-            kind: "crash".into(),
-            ..FaultRecord::default()
+            ..FaultRecord::new(FaultKind::Crash)
         });
         assert_eq!(measure_faults(&history), []);
     }
@@ -566,10 +564,9 @@ mod tests {
             FaultRecord {
                 id,
                 at,
-                kind: "partition".into(),
                 detail: "isolate".into(),
                 outcome,
-                ..FaultRecord::default()
+                ..FaultRecord::new(FaultKind::Partition)
             }
         };
         let heal = |id, at| HealRecord {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use kontiki_experiment::fault::FaultKind;
 use serde::Serialize;
 
 use super::impact::Percentiles;
@@ -15,7 +16,11 @@ use crate::check::store::revision_times::RevisionTimes;
 use crate::history::History;
 
 /// Faults that make a whole node unavailable.
-const NODE_FAILURE_FAULTS: &[&str] = &["node-freeze", "power-loss", "partition"];
+const NODE_FAILURE_FAULTS: &[FaultKind] = &[
+    FaultKind::NodeFreeze,
+    FaultKind::PowerLoss,
+    FaultKind::Partition,
+];
 
 /// The recovery of one ReplicaSet or StatefulSet from one node failure.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -40,7 +45,7 @@ pub fn measure_recoveries(history: &History) -> Vec<Recovery> {
         for failure in history.faults.iter().filter(|fault| {
             fault.took_effect()
                 && !fault.nodes.is_empty()
-                && NODE_FAILURE_FAULTS.contains(&fault.name())
+                && NODE_FAILURE_FAULTS.contains(&fault.kind)
         }) {
             let from = times.revision_at(failure.at);
             let until = times.revision_at(history.heal_time(failure));

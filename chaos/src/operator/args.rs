@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::fault::{FaultKey, FaultKind};
+use super::fault::{FaultKey, SearchFault};
 use crate::plan::HumanDuration;
 use crate::real::args::parse_duration;
 
@@ -54,7 +54,7 @@ pub struct OperatorArgs {
         value_delimiter = ',',
         conflicts_with = "fault"
     )]
-    pub(super) faults: Vec<FaultKind>,
+    pub(super) faults: Vec<SearchFault>,
 
     /// Run once with this fault instead of searching, as in client-kill@1:create:pods:2. Can be
     /// repeated

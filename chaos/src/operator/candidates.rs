@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_experiment::fault::is_write;
+use kontiki_experiment::fault::{FaultKind, is_write};
 use kontiki_experiment::lease::Call;
 
-use super::fault::{Aim, FaultKey, FaultKind, Schedule, is_refused, is_work};
+use super::fault::{Aim, FaultKey, SEARCH_ORDER, Schedule, SearchFault, is_refused, is_work};
 
 /// What two runs without faults have shown.
 pub(super) struct Observations<'a> {
@@ -27,20 +27,27 @@ pub(super) fn depth(schedule: &[FaultKey]) -> u32 {
 impl Observations<'_> {
     /// Returns the schedules to try. Repetitions of a call come last, because they mostly run the
     /// same code as the first one.
-    pub(super) fn schedules(&self, kinds: &[FaultKind]) -> Vec<Schedule> {
+    pub(super) fn schedules(&self, faults: &[SearchFault]) -> Vec<Schedule> {
         let mut schedules = Vec::new();
-        for &kind in kinds.iter().collect::<BTreeSet<_>>() {
+        for fault in SEARCH_ORDER
+            .into_iter()
+            .filter(|fault| faults.contains(fault))
+        {
             for step in 0..self.runs[0].len() {
-                let key = |kind, aim| FaultKey { kind, step, aim };
-                schedules.extend(self.aims(kind, step).into_iter().map(|aim| match kind {
-                    // An operator lists when it starts, and the lag keeps its cache stale.
-                    FaultKind::StaleList => vec![
-                        key(FaultKind::ClientKill, aim),
-                        key(kind, Aim::Everything),
-                        key(FaultKind::WatchLag, Aim::Everything),
-                    ],
-                    _ => vec![key(kind, aim)],
-                }));
+                let key = |fault, aim| FaultKey { fault, step, aim };
+                schedules.extend(
+                    self.aims(fault, step)
+                        .into_iter()
+                        .map(|aim| match fault.kind {
+                            // An operator lists when it starts, and the lag keeps its cache stale.
+                            FaultKind::StaleList => vec![
+                                key(SearchFault::of(FaultKind::ClientKill), aim),
+                                key(fault, Aim::Everything),
+                                key(SearchFault::of(FaultKind::WatchLag), Aim::Everything),
+                            ],
+                            _ => vec![key(fault, aim)],
+                        }),
+                );
             }
         }
         schedules.sort_by_key(|schedule| depth(schedule));
@@ -51,11 +58,11 @@ impl Observations<'_> {
         self.runs[0].iter().flatten().any(is_wanted)
     }
 
-    fn aims(&self, kind: FaultKind, step: usize) -> Vec<Aim> {
-        if kind.hits_one_call() && kind != FaultKind::TimeTravel {
-            return self.calls(kind, step);
+    fn aims(&self, fault: SearchFault, step: usize) -> Vec<Aim> {
+        if fault.hits_one_call() && fault.kind != FaultKind::TimeTravel {
+            return self.calls(fault, step);
         }
-        match kind {
+        match fault.kind {
             _ if step == 0 => Vec::new(),
             FaultKind::Down => vec![Aim::Everything],
             _ if !self.any_call(|call| call.verb == "watch") => Vec::new(),
@@ -74,12 +81,12 @@ impl Observations<'_> {
                 aims
             }
             FaultKind::StaleList if self.any_call(|call| call.accepts_stale) => {
-                self.calls(FaultKind::ClientKill, step)
+                self.calls(SearchFault::of(FaultKind::ClientKill), step)
             }
             // The states that made the operator begin its work, or delete something.
             FaultKind::TimeTravel if self.any_call(|c| c.accepts_stale || c.streams_list) => {
                 let is_first_delete = |aim: &Aim| matches!(aim, Aim::Call { verb, number: 1, .. } if verb.starts_with("delete"));
-                let mut writes = self.calls(kind, step).into_iter();
+                let mut writes = self.calls(fault, step).into_iter();
                 let first = writes.next().into_iter();
                 first.chain(writes.filter(is_first_delete)).collect()
             }
@@ -88,11 +95,12 @@ impl Observations<'_> {
     }
 
     /// Returns the calls that both runs made. A fault on a refused write would test nothing.
-    fn calls(&self, kind: FaultKind, step: usize) -> Vec<Aim> {
+    fn calls(&self, fault: SearchFault, step: usize) -> Vec<Aim> {
         let [first, second] = self.runs.map(|run| {
-            kind.aims(&run[step])
+            fault
+                .aims(&run[step])
                 .filter(|(_, call)| !(is_write(&call.verb) && is_refused(call)))
-                .filter(|(_, call)| kind != FaultKind::Error409 || call.has_resource_version)
+                .filter(|(_, call)| fault != SearchFault::CONFLICT || call.has_resource_version)
                 .map(|(aim, _)| aim)
         });
         let second: BTreeSet<Aim> = second.collect();
@@ -131,7 +139,10 @@ mod tests {
             missable_steps: &[],
         };
         let expected: FaultKey = "error-409@0:patch:pods:2".parse().unwrap();
-        assert_eq!(observations.schedules(&[FaultKind::Error409]), [[expected]]);
+        assert_eq!(
+            observations.schedules(&[SearchFault::CONFLICT]),
+            [[expected]]
+        );
     }
 
     #[test]
@@ -143,7 +154,7 @@ mod tests {
             runs: [&first, &[start, step].map(calls)],
             missable_steps: &[1],
         };
-        let schedules = observations.schedules(&FaultKind::defaults()).concat();
+        let schedules = observations.schedules(&SearchFault::defaults()).concat();
         let keys: Vec<String> = schedules.iter().map(ToString::to_string).collect();
         assert_eq!(
             keys,

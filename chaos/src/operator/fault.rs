@@ -8,100 +8,122 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::ValueEnum;
+use clap::builder::PossibleValue;
 use kontiki_experiment::duration::HumanDuration;
-use kontiki_experiment::fault::{Fault, VERBS, is_write};
+use kontiki_experiment::fault::{Fault, FaultKind, VERBS, is_write};
 use kontiki_experiment::lease::{Call, ClientLease};
-
-use crate::catalogue;
 
 /// A watch fault of this length holds events back until its lease is deleted.
 const UNTIL_RELEASED: HumanDuration = HumanDuration::secs(3_600);
 
-/// The faults of the [`catalogue`] that the search tries, in that order. `api-error` is there once
-/// for each status code.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub(super) enum FaultKind {
-    LostResponse,
-    #[value(alias = "kill")]
-    ClientKill,
-    Down,
-    TimeTravel,
-    MissedState,
-    #[value(name = "error-409")]
-    Error409,
-    WatchLag,
-    WatchExpired,
-    WatchCut,
-    #[value(name = "error-500")]
-    Error500,
-    StaleList,
-    #[value(name = "error-429")]
-    Error429,
-    #[value(name = "error-503")]
-    Error503,
-    #[value(alias = "delay")]
-    ApiDelay,
+/// A fault that the search can try.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SearchFault {
+    pub(super) kind: FaultKind,
+    /// The fault's name. Flags and keys take no parameters, so that of `api-error` has its code.
+    name: &'static str,
+    /// The status code of `api-error`, and otherwise 0.
+    code: u16,
 }
 
-impl FaultKind {
-    /// Clients treat 429 and 503 much like 500, so these rarely find anything new.
+/// The faults in the order in which the search tries them.
+pub(super) const SEARCH_ORDER: [SearchFault; 14] = [
+    SearchFault::of(FaultKind::LostResponse),
+    SearchFault::of(FaultKind::ClientKill),
+    SearchFault::of(FaultKind::Down),
+    SearchFault::of(FaultKind::TimeTravel),
+    SearchFault::of(FaultKind::MissedState),
+    SearchFault::CONFLICT,
+    SearchFault::of(FaultKind::WatchLag),
+    SearchFault::of(FaultKind::WatchExpired),
+    SearchFault::of(FaultKind::WatchCut),
+    SearchFault::api_error("error-500", 500),
+    SearchFault::of(FaultKind::StaleList),
+    SearchFault::api_error("error-429", 429),
+    SearchFault::api_error("error-503", 503),
+    SearchFault::of(FaultKind::ApiDelay),
+];
+
+impl ValueEnum for SearchFault {
+    fn value_variants<'a>() -> &'a [Self] {
+        &SEARCH_ORDER
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        Some(self.name.into())
+    }
+}
+
+impl SearchFault {
+    pub(super) const CONFLICT: Self = Self::api_error("error-409", 409);
+
+    pub(super) const fn of(kind: FaultKind) -> Self {
+        Self {
+            kind,
+            name: kind.name(),
+            code: 0,
+        }
+    }
+
+    const fn api_error(name: &'static str, code: u16) -> Self {
+        Self {
+            kind: FaultKind::ApiError,
+            name,
+            code,
+        }
+    }
+
+    /// Clients treat 429 and 503 much like 500, so the faults from there on rarely find anything new.
     pub(super) fn defaults() -> Vec<Self> {
-        let all = Self::value_variants().iter().copied();
-        all.filter(|kind| *kind < Self::Error429).collect()
+        let all = SEARCH_ORDER.into_iter();
+        all.take_while(|fault| fault.code != 429).collect()
     }
 
     /// Returns the API server's faults. `lag` is the length of those that take time.
     fn api_faults(self, lag: Duration) -> Vec<Fault> {
         let by = HumanDuration(lag);
-        let fault = match self {
-            Self::Down => return Vec::new(),
-            Self::TimeTravel => {
-                return vec![Fault::StaleList {}, Fault::WatchLag { by: UNTIL_RELEASED }];
+        match self.kind {
+            FaultKind::Down => Vec::new(),
+            FaultKind::TimeTravel => {
+                vec![Fault::StaleList {}, Fault::WatchLag { by: UNTIL_RELEASED }]
             }
-            Self::MissedState => Fault::WatchExpired {
+            FaultKind::MissedState => vec![Fault::WatchExpired {
                 after: UNTIL_RELEASED,
-            },
-            Self::LostResponse => Fault::LostResponse {},
-            Self::ClientKill => Fault::ClientKill {},
-            Self::Error409 => Fault::ApiError { code: 409 },
-            Self::Error429 => Fault::ApiError { code: 429 },
-            Self::Error500 => Fault::ApiError { code: 500 },
-            Self::Error503 => Fault::ApiError { code: 503 },
-            Self::ApiDelay => Fault::ApiDelay { by },
-            Self::WatchLag => Fault::WatchLag { by },
-            Self::WatchExpired => Fault::WatchExpired { after: by },
-            Self::WatchCut => Fault::WatchCut {},
-            Self::StaleList => Fault::StaleList {},
-        };
-        vec![fault]
+            }],
+            FaultKind::ApiError => vec![Fault::ApiError { code: self.code }],
+            FaultKind::ApiDelay => vec![Fault::ApiDelay { by }],
+            FaultKind::WatchLag => vec![Fault::WatchLag { by }],
+            FaultKind::WatchExpired => vec![Fault::WatchExpired { after: by }],
+            kind => Vec::from_iter(kind.with_defaults()),
+        }
     }
 
     /// Returns whether a key of this kind names one call.
     pub(super) fn hits_one_call(self) -> bool {
         !matches!(
-            self,
-            Self::Down
-                | Self::MissedState
-                | Self::WatchLag
-                | Self::WatchExpired
-                | Self::WatchCut
-                | Self::StaleList
+            self.kind,
+            FaultKind::Down
+                | FaultKind::MissedState
+                | FaultKind::WatchLag
+                | FaultKind::WatchExpired
+                | FaultKind::WatchCut
+                | FaultKind::StaleList
         )
     }
 
     /// Returns whether the fault holds events back until the harness ends it.
     pub(super) fn holds_events(self) -> bool {
-        matches!(self, Self::MissedState | Self::TimeTravel)
+        matches!(self.kind, FaultKind::MissedState | FaultKind::TimeTravel)
     }
 
     /// Returns whether a hit among `calls` has disturbed the operator. Another writer disturbs only
     /// a write that has a precondition.
     pub(super) fn has_effect(self, calls: &[Call]) -> bool {
-        self != Self::Error409 || calls.iter().any(|c| c.fault.is_some() && c.code >= 400)
+        self != Self::CONFLICT || calls.iter().any(|c| c.fault.is_some() && c.code >= 400)
     }
 
     fn applies_to_verb(self, verb: &str) -> bool {
-        if self == Self::TimeTravel {
+        if self.kind == FaultKind::TimeTravel {
             return is_write(verb);
         }
         let faults = self.api_faults(Duration::ZERO);
@@ -111,8 +133,8 @@ impl FaultKind {
     /// Returns the calls of a step that this fault can hit, numbered as the API server counts them.
     pub(super) fn aims(self, calls: &[Call]) -> impl Iterator<Item = (Aim, &Call)> {
         let needs_effect = matches!(
-            self,
-            Self::LostResponse | Self::ClientKill | Self::TimeTravel
+            self.kind,
+            FaultKind::LostResponse | FaultKind::ClientKill | FaultKind::TimeTravel
         );
         let mut counts = BTreeMap::new();
         calls
@@ -132,9 +154,9 @@ impl FaultKind {
     }
 }
 
-impl fmt::Display for FaultKind {
+impl fmt::Display for SearchFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+        f.write_str(self.name)
     }
 }
 
@@ -154,7 +176,7 @@ pub(super) enum Aim {
 /// Written as `KIND@STEP`, `KIND@STEP:RESOURCE` or `KIND@STEP:VERB:RESOURCE:NUMBER`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FaultKey {
-    pub(super) kind: FaultKind,
+    pub(super) fault: SearchFault,
     /// 0 is the start of the operator, and 1 is the scenario's first step.
     pub(super) step: usize,
     pub(super) aim: Aim,
@@ -167,7 +189,7 @@ impl FaultKey {
     /// Returns the leases that inject the fault, without their user and TTL. The fault has hit when
     /// the first one has.
     pub(super) fn leases(&self, lag: Duration) -> Vec<ClientLease> {
-        let faults = self.kind.api_faults(lag).into_iter();
+        let faults = self.fault.api_faults(lag).into_iter();
         faults.map(|fault| self.lease(fault)).collect()
     }
 
@@ -178,7 +200,7 @@ impl FaultKey {
         };
         match &self.aim {
             // Its call only marks the time to go back to.
-            _ if self.kind == FaultKind::TimeTravel => {}
+            _ if self.fault.kind == FaultKind::TimeTravel => {}
             Aim::Everything => {}
             Aim::Resource(resource) => lease.resources.push(resource.clone()),
             Aim::Call {
@@ -197,7 +219,7 @@ impl FaultKey {
 
     /// Says in a sentence what happens to the operator.
     pub(super) fn explain(&self) -> String {
-        let effect = catalogue::find(&self.kind.to_string()).map_or("", |info| info.description);
+        let effect = self.fault.kind.info().description;
         match &self.aim {
             Aim::Everything => effect.to_owned(),
             Aim::Resource(resource) => format!("{effect} ({resource})"),
@@ -214,7 +236,7 @@ impl FaultKey {
 
 impl fmt::Display for FaultKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.kind, self.step)?;
+        write!(f, "{}@{}", self.fault, self.step)?;
         match &self.aim {
             Aim::Everything => Ok(()),
             Aim::Resource(resource) => write!(f, ":{resource}"),
@@ -227,11 +249,9 @@ impl fmt::Display for FaultKey {
     }
 }
 
-/// `report.json` keeps the released names `kill` and `delay`.
 impl serde::Serialize for FaultKey {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let key = self.to_string();
-        serializer.serialize_str(key.trim_start_matches("client-").trim_start_matches("api-"))
+        serializer.collect_str(self)
     }
 }
 
@@ -242,14 +262,14 @@ impl FromStr for FaultKey {
         let (kind, rest) = text
             .split_once('@')
             .context("expected KIND@STEP at the start")?;
-        let kind = <FaultKind as ValueEnum>::from_str(kind, false)
+        let fault = <SearchFault as ValueEnum>::from_str(kind, false)
             .map_err(|_| anyhow!("{kind:?} is not one of the kinds that --faults takes"))?;
         let parts: Vec<&str> = rest.split(':').collect();
         let step = parts[0].parse().context("the step is not a number")?;
         let aim = match parts[1..] {
-            [verb, resource, number] if kind.hits_one_call() => {
-                let applies = VERBS.contains(&verb) && kind.applies_to_verb(verb);
-                ensure!(applies, "{kind} cannot hit the verb {verb:?}");
+            [verb, resource, number] if fault.hits_one_call() => {
+                let applies = VERBS.contains(&verb) && fault.applies_to_verb(verb);
+                ensure!(applies, "{fault} cannot hit the verb {verb:?}");
                 let number = number.parse().ok().filter(|number| *number > 0);
                 Aim::Call {
                     verb: verb.to_owned(),
@@ -257,17 +277,17 @@ impl FromStr for FaultKey {
                     number: number.context("calls are numbered from 1")?,
                 }
             }
-            _ if kind.hits_one_call() => bail!("expected {kind}@STEP:VERB:RESOURCE:NUMBER"),
+            _ if fault.hits_one_call() => bail!("expected {fault}@STEP:VERB:RESOURCE:NUMBER"),
             [] => Aim::Everything,
-            _ if kind == FaultKind::Down => bail!("expected {kind}@STEP"),
+            _ if fault.kind == FaultKind::Down => bail!("expected {fault}@STEP"),
             [resource] => Aim::Resource(resource.to_owned()),
-            _ => bail!("expected {kind}@STEP or {kind}@STEP:RESOURCE"),
+            _ => bail!("expected {fault}@STEP or {fault}@STEP:RESOURCE"),
         };
         ensure!(
-            step > 0 || kind.hits_one_call(),
-            "{kind} needs a step from 1"
+            step > 0 || fault.hits_one_call(),
+            "{fault} needs a step from 1"
         );
-        Ok(Self { kind, step, aim })
+        Ok(Self { fault, step, aim })
     }
 }
 
@@ -307,6 +327,10 @@ pub(super) fn is_refused(call: &Call) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::collections::BTreeSet;
+
+    use kontiki_experiment::fault::Mode;
+
     use super::*;
 
     /// Parses a list such as `200 list pods, 409 create pods NAME`.
@@ -326,12 +350,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn kinds_match_the_catalogue_and_keep_their_released_names() {
-        let names = FaultKind::value_variants().iter().map(ToString::to_string);
-        catalogue::assert_mode_has(catalogue::Mode::Operator, names);
-        for text in ["kill@1:create:pods:1", "delay@1:get:pods:1"] {
-            assert_eq!(serde_json::json!(text.parse::<FaultKey>().unwrap()), text);
-        }
+    fn search_tries_every_fault_of_its_mode() {
+        let searched = BTreeSet::from(SEARCH_ORDER.map(|fault| fault.kind));
+        assert_eq!(searched, FaultKind::of_mode(Mode::Operator).collect());
     }
 
     #[test]
@@ -340,17 +361,18 @@ pub(super) mod tests {
             "client-kill@0:patch:widgets.example.com/status:2",
             "watch-lag@1:pods",
             "down@3",
+            "error-409@1:patch:pods:1",
             "missed-state@2:pods",
             "time-travel@3:delete:pods:1",
         ] {
-            assert_eq!(text.parse::<FaultKey>().unwrap().to_string(), text);
+            assert_eq!(serde_json::json!(text.parse::<FaultKey>().unwrap()), text);
         }
         for (text, expected) in [
             ("kill", "KIND@STEP"),
             ("explode@1", "not one of the kinds"),
-            ("kill@1", "VERB:RESOURCE:NUMBER"),
-            ("kill@1:get:pods:1", "cannot hit the verb"),
-            ("kill@1:create:pods:0", "from 1"),
+            ("client-kill@1", "VERB:RESOURCE:NUMBER"),
+            ("client-kill@1:get:pods:1", "cannot hit the verb"),
+            ("client-kill@1:create:pods:0", "from 1"),
             ("down@0", "from 1"),
             ("down@1:pods", "expected down@STEP"),
         ] {
@@ -363,9 +385,9 @@ pub(super) mod tests {
     fn conflict_has_an_effect_only_if_its_write_fails() {
         let mut step = calls("200 patch pods, 409 create pods");
         step[0].fault = Some("api-error".to_owned());
-        assert!(!FaultKind::Error409.has_effect(&step));
+        assert!(!SearchFault::CONFLICT.has_effect(&step));
         step[0].code = 409;
-        assert!(FaultKind::Error409.has_effect(&step));
+        assert!(SearchFault::CONFLICT.has_effect(&step));
     }
 
     #[test]

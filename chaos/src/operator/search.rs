@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::candidates::{Observations, depth};
 use super::examine::{Confirmation, NOT_REPEATED, examine, to_finding};
-use super::fault::{FaultKind, Schedule, is_work};
+use super::fault::{Schedule, SearchFault, is_work};
 use super::reference::{Reference, SymptomKind};
 use super::report::{Case, Report, last_lines};
 use super::snapshot::DELETION_FIELD;
@@ -105,13 +105,13 @@ pub(super) async fn run(test: &Test<'_>, report: &mut Report) -> Result<()> {
         schedules.len()
     ));
     examine_all(test, &reference, &schedules, &mut report.cases).await?;
-    for &kind in &test.args.faults {
-        let has_kind = |case: &&Case| case.faults.iter().any(|key| key.kind == kind);
-        let cases: Vec<&Case> = report.cases.iter().filter(has_kind).collect();
+    for &fault in &test.args.faults {
+        let has_fault = |case: &&Case| case.faults.iter().any(|key| key.fault == fault);
+        let cases: Vec<&Case> = report.cases.iter().filter(has_fault).collect();
         if !cases.is_empty() && cases.iter().all(|case| !case.is_hit) {
             report
                 .vacuous
-                .push(format!("--faults has {kind}, which hit no call."));
+                .push(format!("--faults has {fault}, which hit no call."));
         }
     }
     Ok(())
@@ -244,21 +244,21 @@ fn plan(test: &Test<'_>, observations: &Observations<'_>, report: &mut Report) -
         return vec![test.args.fault.clone()];
     }
     let is_default = test.args.faults.is_empty();
-    let kinds = if is_default {
-        FaultKind::defaults()
+    let faults = if is_default {
+        SearchFault::defaults()
     } else {
         test.args.faults.clone()
     };
-    let mut schedules = observations.schedules(&kinds);
+    let mut schedules = observations.schedules(&faults);
     if let Some(limit) = test.args.depth {
         schedules.retain(|schedule| depth(schedule) <= limit.get());
     }
     schedules.retain(|schedule| !schedule.iter().any(|key| test.scenario.skip.contains(key)));
-    for kind in kinds {
-        if schedules.iter().flatten().any(|key| key.kind == kind) {
+    for fault in faults {
+        if schedules.iter().flatten().any(|key| key.fault == fault) {
             continue;
         }
-        let problem = format!("{kind} fits none of the operator's calls");
+        let problem = format!("{fault} fits none of the operator's calls");
         if !is_default {
             report.vacuous.push(format!(
                 "{problem}: remove it from --faults, or add a step."

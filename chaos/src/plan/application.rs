@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use kontiki_experiment::fault;
+use kontiki_experiment::fault::{FaultKind, Mode};
 use kontiki_experiment::probe::Probe;
 use kontiki_experiment::spec::{self, Spec};
 use kontiki_experiment::validate::{self, FieldError, Scope, explain_integer};
@@ -14,7 +14,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::fault::Fault;
 use super::{Plan, PlanError};
 
 const OWN_KEYS: [&str; 3] = ["images", "manifests", "probes"];
@@ -76,17 +75,11 @@ impl From<FieldError> for PlanError {
     }
 }
 
-/// Returns an entry's name in reports: its ID, or else the name of its fault in the catalogue.
-pub(crate) fn label_of(entry: &spec::Entry) -> String {
-    match entry.id.as_str() {
-        "" => crate::catalogue::canonical_name(entry.fault.name()).to_owned(),
-        id => id.to_owned(),
-    }
-}
-
 fn is_application_entry(entry: &Value) -> bool {
-    let mut names = entry["fault"].as_object().into_iter().flat_map(Map::keys);
-    names.any(|name| fault::find(name).is_some() && Fault::from_name(name).is_none())
+    let names = entry["fault"].as_object().into_iter().flat_map(Map::keys);
+    names
+        .filter_map(|name| FaultKind::from_name(name))
+        .any(|kind| kind.supports(Mode::Experiment) && !kind.is_on_machines())
         || ["pods", "client"]
             .iter()
             .any(|key| entry["where"].get(key).is_some())
@@ -218,9 +211,9 @@ name: mixed
 topology: {servers: 1}
 probes: [{name: web, check: {tcp: {service: web, port: 80}}}]
 schedule:
-  - {fault: pod-pause, where: {pods: {selector: app=web}}}
+  - {fault: pause, where: {pods: {selector: app=web}}}
   - {fault: power-loss, where: any-node, when: {at: 5s}}
-  - {fault: {pod-loss: {percent: 10}}, where: {pods: {}}}
+  - {fault: {loss: {percent: 10}}, where: {pods: {}}}
 ";
 
     #[test]
@@ -236,24 +229,14 @@ schedule:
     }
 
     #[test]
-    fn fault_has_the_same_name_for_pods_and_for_machines() {
-        let renamed = Plan::parse(&PLAN.replace("pod-", "")).unwrap();
-        assert_eq!(renamed, Plan::parse(PLAN).unwrap());
-    }
-
-    #[test]
     fn errors_count_the_entries_as_the_file_does() {
         for (from, to, expected) in [
             (
                 "percent: 10",
                 "percent: 100",
-                "schedule[2].fault.pod-loss.percent: ",
+                "schedule[2].fault.loss.percent: ",
             ),
-            (
-                "percent: 10",
-                "share: 10",
-                "schedule[2].fault.pod-loss.share: ",
-            ),
+            ("percent: 10", "share: 10", "schedule[2].fault.loss.share: "),
             (
                 "any-node",
                 "{pods: {}}",

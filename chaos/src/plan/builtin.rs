@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use super::entries::{one_shot_entry, partition, periodic_entry};
-use super::fault::{Direction, Fault, Plane, Port, Shape};
+use kontiki_experiment::fault::{
+    self, Direction, Effect, Fault, FaultKind, Plane, Port, Shape, TargetKind,
+};
+
+use super::entries::{one_shot_entry, periodic_entry};
 use super::{
     Budget, Deployment, DurationRange, Entry, HumanDuration, KvLoad, Mode, Plan, Runtime, Target,
     Topology, When, Workload, matrix, soak, tenants,
 };
-use crate::catalogue::{self, MACHINE_FAULTS, TargetKind};
 
 /// The interval between the starts of consecutive faults in the plans `all` and `families`.
 const FAULT_INTERVAL: Duration = Duration::from_secs(12);
@@ -159,7 +161,7 @@ pub fn names() -> Vec<&'static str> {
     SCENARIOS
         .iter()
         .map(|(name, _)| *name)
-        .chain(MACHINE_FAULTS.iter().map(|info| info.name))
+        .chain(FaultKind::on_machines().map(FaultKind::name))
         .collect()
 }
 
@@ -169,12 +171,13 @@ pub fn description(name: &str) -> Option<&'static str> {
         .iter()
         .find(|(scenario, _)| *scenario == name)
         .map(|(_, about)| *about);
-    scenario.or_else(|| {
-        MACHINE_FAULTS
-            .iter()
-            .find(|info| info.name == name)
-            .map(|info| info.description)
-    })
+    scenario.or_else(|| machine_fault(name).map(|fault| fault.info().description))
+}
+
+/// Returns the fault on machines that is called `name`, with its default parameters.
+pub fn machine_fault(name: &str) -> Option<Fault> {
+    let kind = FaultKind::on_machines().find(|kind| kind.name() == name);
+    kind?.with_defaults()
 }
 
 /// Returns the built-in plan called `name`.
@@ -189,19 +192,19 @@ pub fn plan(name: &str) -> Option<Plan> {
             DurationRange::fixed(Duration::from_millis(100)),
         )),
         "leader-isolated" => plan.schedule.push(periodic_entry(
-            partition(Shape::Isolate, Direction::Both, Plane::Peers),
+            Fault::partition(Shape::Isolate, Direction::Both, Plane::Peers),
             Target::Leader,
             10,
             DurationRange::secs(4),
         )),
         "bridge" => plan.schedule.push(periodic_entry(
-            partition(Shape::Bridge, Direction::Both, Plane::Peers),
+            Fault::partition(Shape::Bridge, Direction::Both, Plane::Peers),
             Target::Follower,
             10,
             DurationRange::secs(4),
         )),
         "one-way" => plan.schedule.push(periodic_entry(
-            partition(Shape::Isolate, Direction::Out, Plane::All),
+            Fault::partition(Shape::Isolate, Direction::Out, Plane::All),
             Target::Leader,
             10,
             DurationRange::secs(4),
@@ -235,7 +238,7 @@ pub fn plan(name: &str) -> Option<Plan> {
             plan.workload.writers = true;
         }
         "false-alarms-cri" => {
-            let isolate = partition(Shape::Isolate, Direction::Both, Plane::Clients);
+            let isolate = Fault::partition(Shape::Isolate, Direction::Both, Plane::Clients);
             configure_false_alarms(&mut plan, isolate);
             plan.topology.runtime = Some(Runtime::Cri);
             plan.workload.services = true;
@@ -277,17 +280,17 @@ pub fn plan(name: &str) -> Option<Plan> {
         }
         "all" => plan.schedule = stagger(all_fault_entries()),
         name => {
-            let fault = Fault::from_name(name)?;
-            if fault.violates_fault_model() {
+            let fault = machine_fault(name)?;
+            if fault.has(Effect::BeyondModel) {
                 plan.budget.mode = Mode::BeyondModel;
             }
-            if matches!(fault, Fault::LyingFsync {}) {
+            if matches!(fault, Fault::LyingFsync { .. }) {
                 plan.expect.may_break = CHECKS_BROKEN_BY_LYING_FSYNC
                     .iter()
                     .map(|name| (*name).to_owned())
                     .collect();
             }
-            if fault.leaves_server_sick() {
+            if fault.has(Effect::LeavesSick) {
                 return Some(Plan {
                     about: plan.about,
                     ..matrix::plan_for_fault(fault)
@@ -319,7 +322,7 @@ fn configure_false_alarms(plan: &mut Plan, other: Fault) {
 
 /// Breaks the tunnels of the nodes at either end, and in the middle.
 fn configure_behind_nat(plan: &mut Plan) {
-    let isolate = partition(Shape::Isolate, Direction::Both, Plane::All);
+    let isolate = Fault::partition(Shape::Isolate, Direction::Both, Plane::All);
     plan.topology.behind_nat = true;
     plan.schedule = [
         (Fault::Crash {}, Target::Leader, 4, 3),
@@ -336,7 +339,7 @@ fn configure_behind_nat(plan: &mut Plan) {
 /// Schedules crashes and partitions around CA rotations and clock jumps. Established connections
 /// outlive their certificates, so each change must be followed by a reconnect.
 fn configure_years(plan: &mut Plan) {
-    let isolate = || partition(Shape::Isolate, Direction::Both, Plane::All);
+    let isolate = || Fault::partition(Shape::Isolate, Direction::Both, Plane::All);
     let cycle = [
         (3, Fault::RotateCa {}, Target::Cluster, 1),
         (4, Fault::Crash {}, Target::Leader, 2),
@@ -385,6 +388,7 @@ fn configure_full_load(plan: &mut Plan) {
     let overload = Fault::Overload {
         clients: 128,
         bytes: 256,
+        cpu_wait: None,
     };
     let mut entry = periodic_entry(overload, Target::Cluster, 60, DurationRange::secs(59));
     entry.when.first = Some(HumanDuration::secs(1));
@@ -453,7 +457,7 @@ pub fn bench(fault: Fault, n: u32) -> Plan {
         &format!("bench-{}", fault.name()),
         "inject one fault repeatedly to measure its impact",
     );
-    if fault.violates_fault_model() {
+    if fault.has(Effect::BeyondModel) {
         plan.budget.mode = Mode::BeyondModel;
     }
     let entry = default_entry(fault);
@@ -494,7 +498,7 @@ fn default_entry(fault: Fault) -> Entry {
         Fault::RollingRestart {} => (Target::AllServers, 20, DurationRange::secs(1)),
         Fault::Partition { .. } => (Target::Leader, 10, DurationRange::secs(4)),
         Fault::PowerLoss { .. }
-        | Fault::LyingFsync {}
+        | Fault::LyingFsync { .. }
         | Fault::BitRot {}
         | Fault::ReplaceMember {} => (Target::AnyServer, 12, DurationRange::secs(2)),
         Fault::FsyncEio {} | Fault::DiskFull {} | Fault::DiskSlow { .. } | Fault::DiskStall {} => {
@@ -510,7 +514,7 @@ fn default_entry(fault: Fault) -> Entry {
         }
         _ => (Target::AnyServer, 10, DurationRange::secs(4)),
     };
-    debug_assert!(fault.target_kind() != TargetKind::Node || target == Target::AnyNode);
+    debug_assert!(fault.kind().usual_target() != TargetKind::Node || target == Target::AnyNode);
     periodic_entry(fault, target, every, duration)
 }
 
@@ -520,27 +524,27 @@ fn all_fault_entries() -> Vec<Entry> {
     let partitions = [
         (
             "isolate",
-            partition(Shape::Isolate, Direction::Both, Plane::All),
+            Fault::partition(Shape::Isolate, Direction::Both, Plane::All),
             Target::Leader,
         ),
         (
             "halves",
-            partition(Shape::Halves, Direction::Both, Plane::Peers),
+            Fault::partition(Shape::Halves, Direction::Both, Plane::Peers),
             Target::Leader,
         ),
         (
             "bridge",
-            partition(Shape::Bridge, Direction::Both, Plane::Peers),
+            Fault::partition(Shape::Bridge, Direction::Both, Plane::Peers),
             Target::Follower,
         ),
         (
             "one-way",
-            partition(Shape::Isolate, Direction::Out, Plane::Peers),
+            Fault::partition(Shape::Isolate, Direction::Out, Plane::Peers),
             Target::Leader,
         ),
         (
             "stale-trap",
-            partition(Shape::Isolate, Direction::Both, Plane::Peers),
+            Fault::partition(Shape::Isolate, Direction::Both, Plane::Peers),
             Target::Leader,
         ),
     ];
@@ -549,12 +553,11 @@ fn all_fault_entries() -> Vec<Entry> {
         target,
         ..default_entry(fault)
     });
-    let others = MACHINE_FAULTS
-        .iter()
-        .filter(|info| info.name != "partition" && info.supports(catalogue::Mode::Sim))
-        .filter_map(|info| Fault::from_name(info.name));
+    let others = FaultKind::of_mode(fault::Mode::Sim)
+        .filter(|kind| *kind != FaultKind::Partition)
+        .filter_map(FaultKind::with_defaults);
     let others = others
-        .filter(|fault| !fault.violates_fault_model() && !fault.leaves_server_sick())
+        .filter(|fault| !fault.has(Effect::BeyondModel) && !fault.has(Effect::LeavesSick))
         .map(default_entry);
     partitions.into_iter().chain(others).collect()
 }

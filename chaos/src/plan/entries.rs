@@ -1,6 +1,7 @@
 //! Building blocks of the built-in plans.
 
-use super::fault::{Direction, Fault, Plane, Shape};
+use kontiki_experiment::fault::Fault;
+
 use super::{DurationRange, Entry, Target, When};
 
 pub(super) fn one_shot_entry(
@@ -15,14 +16,6 @@ pub(super) fn one_shot_entry(
             ..When::default()
         },
         ..periodic_entry(fault, target, 0, duration)
-    }
-}
-
-pub(super) fn partition(shape: Shape, direction: Direction, plane: Plane) -> Fault {
-    Fault::Partition {
-        shape,
-        direction,
-        plane,
     }
 }
 

@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
-use super::entries::partition;
-use super::fault::{Bug, Dependency, Direction, Failure, Fault, Plane, Port, Setting, Shape};
+use kontiki_experiment::fault::{
+    Bug, Dependency, Direction, Failure, Fault, Plane, Port, Setting, Shape,
+};
+
 use super::{
     Budget, Coverage, DurationRange, Entry, Expect, HumanDuration, KvLoad, Mode, Plan, Target,
     Topology, When, Workload,
@@ -213,7 +215,7 @@ pub(super) fn holder_plan(name: &str, about: &str) -> Plan {
         Fault::PowerLoss {
             unsynced: Default::default(),
         },
-        partition(Shape::Isolate, Direction::Both, Plane::All),
+        Fault::partition(Shape::Isolate, Direction::Both, Plane::All),
     ];
     let outages = outages.map(|fault| (fault.name().to_owned(), fault));
     let faults = outages.into_iter().chain(server_faults());
@@ -251,7 +253,7 @@ mod tests {
         for cell in cells() {
             let name = cell.id.clone();
             assert!(
-                causes::find(cell.fault.name(), &cell.fault.variant()).is_some(),
+                causes::find(cell.fault.kind(), &cell.fault.variant()).is_some(),
                 "{name}"
             );
             let plan = plan("matrix", vec![cell]);

@@ -3,8 +3,8 @@
 //! A plan comes from a YAML file, or from the built-in plans ([`builtin`]).
 //! It runs on real processes, and in the simulation if that supports its faults
 //! ([`crate::sim::schedule::from_plan`]). `kontiki chaos schema` prints the JSON schema of plan
-//! files. [`fault`] defines the faults on machines, and [`application`] the parts of a plan that
-//! concern the user's own pods. [`matrix`] lists the cells of `kontiki chaos matrix`.
+//! files. [`application`] has the parts of a plan that concern the user's own pods, and [`matrix`]
+//! lists the cells of `kontiki chaos matrix`.
 //!
 //! ```yaml
 //! name: leader-cut-off
@@ -32,7 +32,6 @@ pub mod application;
 pub mod builtin;
 mod entries;
 mod error;
-pub mod fault;
 pub mod matrix;
 pub mod schedule;
 pub mod soak;
@@ -43,6 +42,7 @@ mod yaml;
 use std::path::Path;
 
 pub use kontiki_experiment::duration::{DurationRange, HumanDuration, InvalidDuration};
+use kontiki_experiment::fault::{self, Fault, FaultKind};
 pub use kontiki_experiment::rng::PlanRng;
 use kontiki_experiment::validate::explain_integer;
 pub use schedule::Injection;
@@ -51,8 +51,6 @@ use serde::{Deserialize, Serialize};
 
 use self::application::Application;
 pub use self::error::PlanError;
-use self::fault::Fault;
-use crate::catalogue::MACHINE_FAULTS;
 
 /// The complete specification of a chaos run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -441,9 +439,7 @@ fn default_fault_duration() -> DurationRange {
 }
 
 fn fault_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
-    let with_parameters = generator.subschema_for::<Fault>();
-    let names: Vec<&str> = MACHINE_FAULTS.iter().map(|info| info.name).collect();
-    schemars::json_schema!({ "anyOf": [{ "type": "string", "enum": names }, with_parameters] })
+    fault::schema(generator, FaultKind::on_machines())
 }
 
 impl Default for Topology {

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::fault::Fault;
+use kontiki_experiment::fault::Fault;
+
 use super::matrix::{self, ClusterKind};
 use super::{Entry, HumanDuration, Plan, PlanRng, Runtime};
 

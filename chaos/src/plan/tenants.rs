@@ -1,12 +1,13 @@
 //! The plans that run the simulator's workloads with real processes.
 
-use super::entries::{one_shot_entry, partition};
-use super::fault::{Direction, Fault, Plane, Shape};
+use kontiki_experiment::fault::{Direction, Fault, Plane, Shape};
+
+use super::entries::one_shot_entry;
 use super::{DurationRange, HumanDuration, KvLoad, Plan, Runtime, Target, Workload};
 
 /// Crashes the leader at the second `first_fault`, and isolates the next one 15 s later.
 fn configure(plan: &mut Plan, first_fault: u64) {
-    let isolate = partition(Shape::Isolate, Direction::Both, Plane::Peers);
+    let isolate = Fault::partition(Shape::Isolate, Direction::Both, Plane::Peers);
     let on_leader =
         |fault, at, secs| one_shot_entry(fault, Target::Leader, at, DurationRange::secs(secs));
     plan.schedule = vec![

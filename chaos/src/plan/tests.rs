@@ -84,6 +84,11 @@ fn validation_errors_name_the_field() {
             entry("when: {at: 1s}, fault: nonsense"),
             "schedule[0].fault",
         ),
+        (entry("when: {at: 1s}, fault: flush"), "schedule[0].fault: "),
+        (
+            entry("when: {at: 1s}, fault: {loss: {ports: [80]}}"),
+            "schedule[0].fault.loss.ports: ",
+        ),
         (
             entry("when: {at: 1s}, fault: {loss: {percent: 0}}"),
             "schedule[0].fault.loss.percent: ",
@@ -197,7 +202,7 @@ fn injections_are_deterministic_and_independent_per_entry() {
 #[test]
 fn schema_lists_every_fault_and_rejects_unknown_fields() {
     let schema = Plan::schema().to_string();
-    for info in MACHINE_FAULTS {
+    for info in FaultKind::on_machines().map(FaultKind::info) {
         assert!(
             schema.contains(&format!("\"{}\"", info.name)) && schema.contains(info.description),
             "{}",

@@ -1,8 +1,10 @@
 //! Plan validation beyond what the types enforce. Every error names the invalid field.
 
-use super::fault::{Dependency, Fault, Shape, Unsynced};
+use kontiki_experiment::fault::{
+    self, DEFAULT_SERVER_DELAY, Dependency, Effect, Fault, Shape, TargetKind, Unsynced,
+};
+
 use super::{Entry, Mode, Plan, PlanError, Target, When};
-use crate::catalogue::TargetKind;
 use crate::check::CHECKS;
 
 const MAX_RUN_DURATION: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
@@ -255,14 +257,14 @@ impl Plan {
                 )
             },
         )?;
-        self.validate_target(&format!("{path}.where"), entry)?;
         validate_fault(&format!("{path}.fault"), &entry.fault)?;
+        self.validate_target(&format!("{path}.where"), entry)?;
         if self.budget.mode == Mode::BeyondModel {
             return Ok(());
         }
         let name = entry.fault.name();
         require(
-            !entry.fault.violates_fault_model(),
+            !entry.fault.has(Effect::BeyondModel),
             || format!("{path}.fault"),
             || {
                 format!(
@@ -353,7 +355,7 @@ impl Plan {
             || path.to_owned(),
             || "reconcile-bug must target all-servers, because any server may lead".into(),
         )?;
-        let expected_kind = entry.fault.target_kind();
+        let expected_kind = entry.fault.kind().usual_target();
         let fits_real_node = matches!(
             entry.fault,
             Fault::PowerLoss {
@@ -385,7 +387,7 @@ impl Plan {
 
     /// Returns how many servers `entry` impairs at the same time.
     pub fn impaired_servers(&self, entry: &Entry) -> u8 {
-        if !entry.fault.impairs_server() {
+        if !entry.fault.has(Effect::ImpairsServer) {
             return 0;
         }
         // A rolling restart takes down only one server at a time.
@@ -466,22 +468,38 @@ fn validate_when(path: &str, when: &When) -> Result<(), PlanError> {
 
 fn validate_fault(path: &str, fault: &Fault) -> Result<(), PlanError> {
     let field = |name: &str| format!("{path}.{}.{name}", fault.name());
+    require(
+        fault.kind().is_on_machines(),
+        || path.to_owned(),
+        || {
+            format!(
+                "a plan cannot use {0}; see `kontiki chaos explain {0}`",
+                fault.name()
+            )
+        },
+    )?;
+    if let Some(parameter) = fault.unsupported_parameter(fault::Mode::Real) {
+        let reason = "a plan cannot use this on machines";
+        return Err(PlanError::field(field(parameter), reason));
+    }
     match fault {
-        Fault::Loss { percent } | Fault::Duplicate { percent } => require(
-            (1..=99).contains(percent),
+        Fault::Loss { percent, .. } | Fault::Duplicate { percent } => require(
+            percent.is_whole_and_partial(),
             || field("percent"),
             || {
                 format!(
-                    "must be between 1 and 99, got {percent}; use a partition to drop all packets"
+                    "must be an integer from 1 to 99, got {percent}; use a partition to drop all \
+                     packets"
                 )
             },
         ),
-        Fault::Bandwidth { kbytes } => require(
+        Fault::Bandwidth { kbytes, .. } => require(
             *kbytes > 0,
             || field("kbytes"),
             || "must be greater than 0; use a partition to block all traffic".into(),
         ),
-        Fault::Delay { by, jitter } => {
+        Fault::Delay { by, jitter, .. } => {
+            let by = by.unwrap_or(DEFAULT_SERVER_DELAY);
             require(
                 !by.0.is_zero() || !jitter.0.is_zero(),
                 || field("by"),
@@ -512,7 +530,7 @@ fn validate_fault(path: &str, fault: &Fault) -> Result<(), PlanError> {
             || field("ppm"),
             || "must be between -500000 and 500000, and not 0".into(),
         ),
-        Fault::Overload { clients, bytes } => {
+        Fault::Overload { clients, bytes, .. } => {
             require(
                 (1..=2_000).contains(clients),
                 || field("clients"),

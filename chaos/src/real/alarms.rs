@@ -3,23 +3,11 @@
 
 use std::time::Duration;
 
+use kontiki_experiment::fault::Effect;
+
 use super::inject::Injector;
 use crate::history::{FaultOutcome, Nanos, Record};
 use crate::load::kv::RunContext;
-
-/// Faults after which a server may, or even should, exit on its own.
-const EXIT_CAUSING_FAULTS: &[&str] = &[
-    "fsync-eio",
-    "disk-full",
-    "disk-stall",
-    "bit-rot",
-    "lying-fsync",
-    "replace-member",
-    "hang",
-    "fd-exhaustion",
-    "stale-data",
-    "reconcile-bug",
-];
 
 /// The start of the message of a panic that the fault `reconcile-bug` has caused.
 const INJECTED_PANIC: &str = "injected by the annotation";
@@ -36,7 +24,7 @@ pub(super) fn record_alarms(injector: &Injector, run: &RunContext) {
                 .iter()
                 .any(|m| injector.cluster.servers[*m].name == name);
             is_target
-                && EXIT_CAUSING_FAULTS.contains(&s.kind)
+                && s.kind.has(Effect::MayExit)
                 && !matches!(s.outcome, FaultOutcome::Skipped { .. })
                 && at >= s.at
                 && at <= s.healed_at + 30_000_000_000

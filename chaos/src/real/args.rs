@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum as _};
+use kontiki_experiment::fault::{FaultKind, Mode};
 
 use crate::plan::{HumanDuration, Runtime, builtin};
 
@@ -61,10 +63,11 @@ pub struct RealArgs {
     #[arg(long, value_name = "KUBECONFIG")]
     pub target: Option<PathBuf>,
 
-    /// With --target: the faults that may be injected. Each fault is reverted automatically
-    #[arg(long, value_enum, value_delimiter = ',', requires = "target")]
+    /// With --target: the faults that may be injected. Each fault is reverted automatically.
+    /// Only the harness's own pods are deleted or evicted, and only agents on this machine are paused
+    #[arg(long, value_parser = external_fault(), value_delimiter = ',', requires = "target")]
     #[arg(conflicts_with_all = ["runtime", "keep", "program", "earlier", "by_flags", "command"])]
-    pub allow: Vec<Allow>,
+    pub allow: Vec<FaultKind>,
 
     /// Command to run during the faults, with KUBECONFIG and ETCDCTL_ENDPOINTS set. Faults continue
     /// until it exits, for at most --duration (default 1h). If the command fails, its exit code is
@@ -79,10 +82,9 @@ impl RealArgs {
         self.plan.as_deref().unwrap_or("leader-kill")
     }
 
-    /// Returns the value of `--allow` with the catalogue's names, unless it is empty.
+    /// Returns the value of `--allow`, unless it is empty.
     pub(super) fn allowed_faults(&self) -> Option<String> {
-        let values = self.allow.iter().filter_map(Allow::to_possible_value);
-        let names: Vec<_> = values.map(|value| value.get_name().to_owned()).collect();
+        let names: Vec<_> = self.allow.iter().map(|kind| kind.name()).collect();
         (!names.is_empty()).then(|| names.join(","))
     }
 
@@ -130,18 +132,10 @@ impl RealArgs {
     }
 }
 
-/// A fault that may be injected into an existing cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Allow {
-    /// Delete pods of the harness's own Deployment
-    #[value(alias = "delete-pods")]
-    PodDelete,
-    /// Cordon a node temporarily and evict the harness's own pods from it
-    #[value(alias = "drain")]
-    NodeDrain,
-    /// Pause node agents that run on this machine temporarily (SIGSTOP)
-    #[value(alias = "stop-agents")]
-    AgentPause,
+/// Parses a fault that may be injected into an existing cluster.
+fn external_fault() -> impl TypedValueParser<Value = FaultKind> {
+    PossibleValuesParser::new(FaultKind::of_mode(Mode::External).map(FaultKind::name))
+        .try_map(|name| FaultKind::from_name(&name).ok_or("unknown fault"))
 }
 
 /// Inject one fault repeatedly and print a table of its impact
@@ -237,21 +231,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn allowed_faults_match_the_catalogue() {
-        let values = Allow::value_variants()
-            .iter()
-            .filter_map(Allow::to_possible_value);
-        let values: Vec<_> = values.collect();
-        let names = values.iter().flat_map(|value| value.get_name_and_aliases());
-        crate::catalogue::assert_mode_has(crate::catalogue::Mode::External, names);
-    }
-
-    #[test]
     fn replay_command_parses_to_the_same_run() {
         for line in [
             "real --plan '/plans/my plan.yaml' --seed 9 --duration 90s --every 1500ms --clients 3 \
              --runtime cri --program /a --earlier /b --by-flags -- sh -c 'echo \"$HOME\"; exit 1'",
-            "real --target /kubeconfig --allow drain,delete-pods --seed 9",
+            "real --target /kubeconfig --allow node-drain,pod-delete --seed 9",
         ] {
             let args = parse(line);
             let replay = args.replay_command(9).unwrap();

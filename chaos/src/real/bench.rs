@@ -7,7 +7,6 @@ use super::args::BenchArgs;
 use crate::HarnessConfig;
 use crate::measure::impact;
 use crate::measure::impact::{FaultImpact, ImpactSummary};
-use crate::plan::fault::Fault;
 use crate::plan::{HumanDuration, Plan, builtin};
 use crate::verdict::CommandResult;
 
@@ -23,7 +22,7 @@ struct BenchReport<'a> {
 }
 
 fn build_plan(args: &BenchArgs) -> Result<Plan> {
-    let mut plan = match Fault::from_name(&args.fault) {
+    let mut plan = match builtin::machine_fault(&args.fault) {
         Some(fault) => builtin::bench(fault, args.n),
         None => {
             let mut plan = Plan::find(&args.fault)?;

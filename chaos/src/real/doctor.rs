@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use kontiki_base::env::Env;
 use kontiki_control::plural::counted;
+use kontiki_experiment::fault::{FaultKind, Mode, Prerequisite, Unsynced};
 use kontiki_local::host::tool;
 use kontiki_proto::env::SystemEnv;
 
@@ -16,8 +17,6 @@ use super::net::{self, CLIENTS_NETNS, Net, packet_delay};
 use super::system::native;
 use super::system::native::ClockPage;
 use super::system::run_scope::RunScope;
-use crate::catalogue::{FaultInfo, MACHINE_FAULTS, Mode, Prerequisite};
-use crate::plan::fault::Unsynced;
 use crate::plan::{self, PlanRng};
 use crate::verdict::{CommandResult, Verdict};
 
@@ -45,9 +44,8 @@ pub async fn run() -> Result<CommandResult> {
             .collect();
         let removed = scope.remove(false);
         let prerequisites: Vec<_> = outcomes.iter().map(Row::of_prerequisite).collect();
-        let faults: Vec<_> = MACHINE_FAULTS
-            .iter()
-            .map(|info| Row::of_fault(info, &outcomes))
+        let faults: Vec<_> = FaultKind::on_machines()
+            .map(|kind| Row::of_fault(kind, &outcomes))
             .collect();
         println!("{}", table("PREREQUISITE", &prerequisites));
         print!("{}", table("FAULT", &faults));
@@ -80,13 +78,14 @@ impl Row {
         }
     }
 
-    fn of_fault(info: &FaultInfo, outcomes: &[(Prerequisite, Result<String>)]) -> Self {
+    fn of_fault(kind: FaultKind, outcomes: &[(Prerequisite, Result<String>)]) -> Self {
+        let info = kind.info();
         let mut obstacles: Vec<String> = outcomes
             .iter()
             .filter(|(needed, outcome)| outcome.is_err() && info.prerequisites.contains(needed))
             .map(|(needed, _)| format!("needs {}", needed.description()))
             .collect();
-        if !info.supports(Mode::Real) {
+        if !kind.supports(Mode::Real) {
             obstacles.push(format!("simulation only: {}", info.limitation));
         }
         Self {

@@ -50,12 +50,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use args::RealArgs;
 use kontiki_base::env::Env;
+use kontiki_experiment::fault::{Fault, name_in_plans};
 use kontiki_proto::env::{SystemEnv, terminated};
 
 use crate::history::History;
 use crate::measure::impact;
 use crate::measure::impact::FaultImpact;
-use crate::plan::fault::{Fault, name_in_plans};
 use crate::plan::{HumanDuration, Plan};
 use crate::verdict::{CommandResult, Findings};
 use crate::{HarnessConfig, check};

@@ -11,6 +11,7 @@ use futures::future::OptionFuture;
 use kontiki_base::env::Env;
 use kontiki_client::rest;
 use kontiki_control::plural::counted;
+use kontiki_experiment::fault::Fault;
 use kontiki_experiment::status::Run;
 use kontiki_local::launch::wait::retry;
 use kontiki_local::local_cluster::readiness;
@@ -41,7 +42,6 @@ use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::{self, RunContext};
 use crate::load::observer::Observer;
 use crate::load::{etcd, informer, lease, watch};
-use crate::plan::fault::Fault;
 use crate::plan::{Event, Plan, Workload};
 use crate::verdict::Convergence;
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kontiki_experiment::fault::Dependency;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -19,7 +20,6 @@ use crate::load::rest::{ClusterClient, Request, ServerClient};
 use crate::load::rollouts::{RolloutClient, create_namespace};
 use crate::load::status::StatusClient;
 use crate::plan::Plan;
-use crate::plan::fault::Dependency;
 
 /// Long enough to see a status that is not clean in time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_nanos(CLEAN_TIMEOUT + 15_000_000_000);

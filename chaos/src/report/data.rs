@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use kontiki_experiment::fault::FaultKind;
 use serde::Serialize;
 
 use super::lanes::{self, Lane};
@@ -133,10 +134,7 @@ pub struct MemberTimeline {
 /// A fault and its impact.
 #[derive(Clone, Debug, Serialize)]
 pub struct FaultRow {
-    /// The fault's name in the catalogue.
-    pub name: String,
-    /// The name or alias that the history has.
-    pub kind: String,
+    pub name: FaultKind,
     /// When the fault was injected.
     pub from: f64,
     /// When the fault healed.
@@ -478,8 +476,7 @@ fn fault_rows(history: &History, impacts: &[FaultImpact]) -> Vec<FaultRow> {
                 .find(|impact| impact.fault_id == fault.id)
                 .map(|impact| impact.write_gap);
             FaultRow {
-                name: fault.name().to_owned(),
-                kind: fault.kind.clone(),
+                name: fault.kind,
                 from: to_millis(fault.at),
                 to: to_millis(healed_at),
                 members: fault.members.clone(),

@@ -97,6 +97,8 @@ pub fn render_junit(data: &ReportData) -> String {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_experiment::fault::FaultKind;
+
     use super::*;
     use crate::check::run_checks;
     use crate::history::{
@@ -194,9 +196,8 @@ mod tests {
         history.faults.push(FaultRecord {
             id: 1,
             at: 2 * SECOND,
-            kind: "crash".into(),
             outcome,
-            ..FaultRecord::default()
+            ..FaultRecord::new(FaultKind::Crash)
         });
         history.heals.push(HealRecord {
             id: 1,

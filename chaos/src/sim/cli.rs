@@ -414,7 +414,7 @@ fn print_failure(command: &str, outcome: &Outcome) {
 fn read_schedule(file: &Path) -> anyhow::Result<Schedule> {
     let text =
         std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let schedule: Schedule = serde_json::from_str(&text)
+    let schedule = Schedule::parse(&text)
         .with_context(|| format!("{} is not a valid schedule file", file.display()))?;
     // Shrinking removes every fault if the bug needs none. Such a schedule counts as a baseline.
     Ok(Schedule {

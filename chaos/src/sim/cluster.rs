@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::ids::MemberId;
+use kontiki_experiment::fault::Unsynced;
 use kontiki_store::config::StoreConfig;
 use kontiki_store::engine::Engine as _;
 use kontiki_store::engine::sim::SimEngine;
@@ -26,7 +27,7 @@ use super::oracle::{Oracle, TriggerEvent};
 use super::runtime::rng::RngStream;
 use super::runtime::rt::SimProcess;
 use super::runtime::trace::{NodeId, SIMULATOR, Trace, TraceEvent};
-use super::schedule::{Knobs, MemberSelector, TornWrites};
+use super::schedule::{Knobs, MemberSelector};
 use super::transport::net::Net;
 use super::transport::peers::{SimPeerNet, VoteSink, peer_url};
 
@@ -425,7 +426,7 @@ impl SimCluster {
 
     /// Kills processes immediately. With `power_loss`, their machines lose power and it determines
     /// which unsynced writes survive. Without it, the disks keep all writes.
-    pub async fn kill_members(&mut self, victims: &[usize], power_loss: Option<TornWrites>) {
+    pub async fn kill_members(&mut self, victims: &[usize], power_loss: Option<Unsynced>) {
         // First stop and disconnect all victims, so that none can send anything. Only then tear
         // them down.
         for n in victims {
@@ -470,9 +471,9 @@ impl SimCluster {
                     let limit = disk_rng.below(12);
                     // The disk keeps a sector whenever the closure returns an even number.
                     host.disk.crash(|| match torn {
-                        TornWrites::Nothing => 1,
-                        TornWrites::Sectors => disk_rng.next(),
-                        TornWrites::Prefix => {
+                        Unsynced::Drop => 1,
+                        Unsynced::Torn => disk_rng.next(),
+                        Unsynced::Prefix => {
                             sector_count += 1;
                             u64::from(sector_count > limit)
                         }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use kontiki_base::invariant;
+use kontiki_experiment::fault::{FaultKind, Unsynced};
 use tokio::time::Instant;
 
 use super::cluster::SimCluster;
@@ -19,8 +20,8 @@ use super::oracle::OracleStats;
 use super::runtime::rt;
 use super::runtime::scratch::ScratchDir;
 use super::runtime::trace::{SIMULATOR, Trace, TraceEvent};
+use super::schedule::Schedule;
 use super::schedule::workload::Workload;
-use super::schedule::{Schedule, TornWrites};
 use super::transport::http::Channel;
 use super::{backups, kube, step_aside};
 use crate::check::{self, Verdict, Violation};
@@ -192,7 +193,7 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
         None => {
             // Only a store-only run ends with a full power loss. A control plane would keep
             // reacting to it.
-            cluster.kill_members(&live, Some(TornWrites::Nothing)).await;
+            cluster.kill_members(&live, Some(Unsynced::Drop)).await;
             live.iter().for_each(|n| cluster.start_member(*n));
             check_convergence(&cluster, "after a power loss on all members").await;
             (0, 0)
@@ -234,7 +235,7 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
             .extend(reasons.map(|(reason, count)| (reason.label(), count)));
         outcome
             .faults
-            .insert("backup-outage", (restores.outages, 0));
+            .insert(FaultKind::BackupOutage.name(), (restores.outages, 0));
         outcome.checks.insert("restore", restores.compared > 0);
         outcome.history.header.restored_backups = restores.compared > 0;
     }

@@ -1,6 +1,8 @@
 //! The check `step-aside`: a server that hangs or has a blocked port does not keep leading while
 //! the others are healthy.
 
+use kontiki_experiment::fault::FaultKind;
+
 use crate::check::format_time;
 use crate::history::{FaultRecord, History, Nanos, Role};
 
@@ -13,9 +15,14 @@ const TIMEOUT: Nanos = 8 * SECOND;
 /// After a fault, a server may be catching up, or waiting before it transfers leadership again.
 const RECOVERY_PERIOD: Nanos = 10 * SECOND;
 /// Faults that leave every server as fit as it was.
-const HARMLESS_FAULTS: &[&str] = &["compact", "flush", "transfer", "clock-drift"];
+const HARMLESS_FAULTS: &[FaultKind] = &[
+    FaultKind::Compact,
+    FaultKind::Flush,
+    FaultKind::Transfer,
+    FaultKind::ClockDrift,
+];
 /// Faults whose effect outlasts their repair: the clock stays wrong, or the member is replaced.
-const LASTING_FAULTS: &[&str] = &["clock-jump", "bit-rot"];
+const LASTING_FAULTS: &[FaultKind] = &[FaultKind::ClockJump, FaultKind::BitRot];
 
 /// The result of the check.
 #[derive(Debug, Default)]
@@ -31,7 +38,7 @@ pub fn check(history: &History, servers: u8) -> SickLeaders {
     for fault in history.faults.iter().filter(|_| servers >= 3) {
         let deadline = fault.at + TIMEOUT;
         let is_on_leader = |at| leader_at(history, at).is_some_and(|n| fault.members == [n]);
-        if !matches!(fault.name(), "hang" | "port-block")
+        if !matches!(fault.kind, FaultKind::Hang | FaultKind::PortBlock)
             || history.heal_time(fault) < deadline
             || is_disturbed(history, fault, deadline)
         {
@@ -62,7 +69,7 @@ fn leader_at(history: &History, at: Nanos) -> Option<usize> {
 /// Returns whether another fault may have made the other servers unfit too.
 fn is_disturbed(history: &History, fault: &FaultRecord, deadline: Nanos) -> bool {
     history.faults.iter().any(|other| {
-        let kind = other.name();
+        let kind = other.kind;
         let is_recent = history.heal_time(other) + RECOVERY_PERIOD > fault.at;
         other.id != fault.id
             && other.nodes.is_empty()
@@ -89,9 +96,8 @@ mod tests {
             };
             let hang = FaultRecord {
                 at: 5 * SECOND,
-                kind: "hang".into(),
                 members: vec![0],
-                ..FaultRecord::default()
+                ..FaultRecord::new(FaultKind::Hang)
             };
             let history = History {
                 samples: vec![leader(0, 1), leader(1, election_second)],

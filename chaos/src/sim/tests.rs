@@ -4,11 +4,12 @@ use std::process::Command;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use kontiki_experiment::duration::HumanDuration;
+use kontiki_experiment::fault::{Fault, Unsynced};
+
 use super::run::{Outcome, run};
 use super::schedule::workload::Workload;
-use super::schedule::{
-    Fault, Knobs, MemberSelector, PartitionShape, Schedule, ScheduledFault, TornWrites, Trigger,
-};
+use super::schedule::{Cut, Knobs, Schedule, ScheduledFault, Target};
 use crate::check::kube;
 use crate::verdict::Verdict;
 
@@ -82,8 +83,7 @@ fn regression_schedules_pass() {
         .collect();
     assert!(!schedules.is_empty());
     for path in schedules {
-        let schedule: Schedule =
-            serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+        let schedule = Schedule::parse(&std::fs::read_to_string(path).unwrap()).unwrap();
         assert_eq!(
             run(&schedule, false).unwrap().violations,
             [],
@@ -98,16 +98,9 @@ fn regression_schedules_pass() {
 fn lost_acknowledged_writes_are_detected() {
     let mut schedule = Schedule::from_seed(5, FAULT_TIME);
     schedule.knobs.members = 1;
-    schedule.faults = vec![ScheduledFault {
-        at_ms: 2_000,
-        on: Trigger::Now,
-        fault: Fault::LyingFsync {
-            who: MemberSelector::Member(0),
-            torn: TornWrites::Nothing,
-        },
-        for_ms: 500,
-        part_of: None,
-    }];
+    let unsynced = Unsynced::Drop;
+    let fault = Fault::LyingFsync { unsynced };
+    schedule.faults = vec![ScheduledFault::new(2_000, fault, Target::member(0), 500)];
     schedule.beyond_model = true;
     let outcome = run(&schedule, false).unwrap();
     assert!(
@@ -119,10 +112,7 @@ fn lost_acknowledged_writes_are_detected() {
 /// The leader is removed while it runs, or loses its disk, and a new member replaces it.
 #[test]
 fn members_are_removed_and_replaced() {
-    for fault in [
-        Fault::RemoveMember(MemberSelector::Leader),
-        Fault::ReplaceMember(MemberSelector::Leader),
-    ] {
+    for fault in [Fault::RemoveMember {}, Fault::ReplaceMember {}] {
         let generated = Schedule::from_seed(7, FAULT_TIME);
         let knobs = Knobs {
             members: 3,
@@ -132,13 +122,12 @@ fn members_are_removed_and_replaced() {
             shuffle: 0,
             ..generated.knobs
         };
-        let faults = vec![ScheduledFault {
-            at_ms: 1_500,
-            on: Trigger::Now,
-            fault,
-            for_ms: 500,
-            part_of: None,
-        }];
+        let faults = vec![ScheduledFault::new(
+            1_500,
+            fault.clone(),
+            Target::LEADER,
+            500,
+        )];
         let outcome = run(
             &Schedule {
                 knobs,
@@ -185,35 +174,22 @@ fn max_terms_at(faults: Vec<ScheduledFault>, at: [u64; 2]) -> [u64; 2] {
     })
 }
 
-fn fault_at(at_ms: u64, fault: Fault) -> ScheduledFault {
-    ScheduledFault {
-        at_ms,
-        on: Trigger::Now,
-        fault,
-        for_ms: 2_000,
-        part_of: None,
-    }
+fn fault_at(at_ms: u64, fault: Fault, target: Target) -> ScheduledFault {
+    ScheduledFault::new(at_ms, fault, target, 2_000)
 }
 
 /// A vote counts only once it is on disk. Survivors that did not wait for each other's elections
 /// would keep starting new ones.
 #[test]
 fn survivors_with_slow_disks_elect_leader_in_one_term() {
-    let slow = |member| {
-        fault_at(
-            1_500,
-            Fault::DiskSlow {
-                who: MemberSelector::Member(member),
-                by_us: 200_000,
-            },
-        )
-    };
+    let by = HumanDuration::millis(200);
+    let slow = |member| fault_at(1_500, Fault::DiskSlow { by }, Target::member(member));
     let [before, after] = max_terms_at(
         vec![
             slow(0),
             slow(1),
             slow(2),
-            fault_at(1_600, Fault::Crash(MemberSelector::Leader)),
+            fault_at(1_600, Fault::Crash {}, Target::LEADER),
         ],
         [1_600, 3_500],
     );
@@ -224,10 +200,7 @@ fn survivors_with_slow_disks_elect_leader_in_one_term() {
 #[test]
 fn isolated_leader_is_replaced() {
     let [before, after] = max_terms_at(
-        vec![fault_at(
-            1_500,
-            Fault::Partition(PartitionShape::Alone(MemberSelector::Leader)),
-        )],
+        vec![fault_at(1_500, Cut::ISOLATE.partition(), Target::LEADER)],
         [1_500, 2_950],
     );
     assert_eq!(after, before + 1);
@@ -237,7 +210,7 @@ fn isolated_leader_is_replaced() {
 #[test]
 fn leader_with_failed_disk_is_replaced_immediately() {
     let [before, after] = max_terms_at(
-        vec![fault_at(1_500, Fault::FsyncEio(MemberSelector::Leader))],
+        vec![fault_at(1_500, Fault::FsyncEio {}, Target::LEADER)],
         [1_500, 1_700],
     );
     assert_eq!(after, before + 1);
@@ -340,8 +313,11 @@ fn control_plane_run_is_deterministic_and_passes() {
 }
 
 /// Returns a schedule with three servers, three nodes and only the given faults, each as
-/// `(start, fault, duration)` in seconds.
-pub(super) fn cluster_schedule(workloads: Vec<Workload>, faults: &[(u64, Fault, u64)]) -> Schedule {
+/// `(start, fault, target, duration)` in seconds.
+pub(super) fn cluster_schedule(
+    workloads: Vec<Workload>,
+    faults: &[(u64, Fault, Target, u64)],
+) -> Schedule {
     let mut schedule =
         Schedule::from_plan(&crate::plan::builtin::plan("node-death").unwrap()).unwrap();
     schedule.knobs = Knobs {
@@ -354,9 +330,8 @@ pub(super) fn cluster_schedule(workloads: Vec<Workload>, faults: &[(u64, Fault, 
     };
     schedule.faults = faults
         .iter()
-        .map(|(at, fault, duration)| ScheduledFault {
-            for_ms: duration * 1_000,
-            ..fault_at(at * 1_000, *fault)
+        .map(|(at, fault, target, duration)| {
+            ScheduledFault::new(at * 1_000, fault.clone(), *target, duration * 1_000)
         })
         .collect();
     schedule.run_ms = schedule
@@ -376,8 +351,8 @@ pub(super) fn cluster_schedule(workloads: Vec<Workload>, faults: &[(u64, Fault, 
 #[cfg_attr(debug_assertions, ignore = "too slow without optimization")]
 fn pods_of_partitioned_node_are_replaced_in_seconds() {
     let faults = [
-        (10, Fault::NodePartition(0), 23),
-        (11, Fault::AgentCrash(0), 22),
+        (10, Cut::NODE.partition(), Target::Node(0), 23),
+        (11, Fault::AgentCrash {}, Target::Node(0), 22),
     ];
     let outcome = run(
         &cluster_schedule(vec![Workload::Front, Workload::Fenced], &faults),
@@ -405,19 +380,21 @@ fn server_faults_replace_no_pod_and_stop_only_fenced_pods() {
     let isolate = |n: u8| {
         (
             10 + u64::from(n) * 11,
-            Fault::Partition(PartitionShape::Alone(MemberSelector::Member(n))),
+            Cut::ISOLATE.partition(),
+            Target::member(n),
             10,
         )
     };
     let faults = [
         isolate(0),
         isolate(1),
-        (32, Fault::Pause(MemberSelector::Member(2)), 10),
+        (32, Fault::Pause {}, Target::member(2), 10),
         (
             44,
-            Fault::PowerLossAll {
-                torn: TornWrites::Nothing,
+            Fault::PowerLoss {
+                unsynced: Unsynced::Drop,
             },
+            Target::Cluster,
             15,
         ),
     ];
@@ -460,7 +437,7 @@ fn server_faults_replace_no_pod_and_stop_only_fenced_pods() {
 fn every_workload_runs_and_exercises_its_checks() {
     let mut schedule = cluster_schedule(
         Workload::seed_selectable().collect(),
-        &[(8, Fault::Crash(MemberSelector::Leader), 1)],
+        &[(8, Fault::Crash {}, Target::LEADER, 1)],
     );
     schedule.knobs.steady = false;
     let outcome = run(&schedule, false).unwrap();

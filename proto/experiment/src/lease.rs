@@ -77,6 +77,7 @@ pub struct PodLease {
     pub namespace: String,
     pub pod_uid: String,
     pub container: Option<String>,
+    #[serde(deserialize_with = "crate::migrate::deserialize_fault")]
     pub fault: Fault,
     /// The current addresses of the fault's peer, in addition to its CIDRs.
     pub peer_ips: Vec<IpAddr>,

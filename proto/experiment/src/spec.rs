@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::duration::{DurationRange, HumanDuration};
-use crate::fault::{FAULTS, Fault};
+use crate::fault::{self, Effect, Fault, FaultKind, Mode};
 use crate::probe::Probe;
 use crate::rng::PlanRng;
 use crate::target::Target;
@@ -92,7 +92,7 @@ impl Entry {
 
     /// Returns the range from which the duration of each injection is drawn.
     pub fn duration_range(&self) -> DurationRange {
-        if self.fault.is_instant() {
+        if self.fault.has(Effect::Instant) {
             DurationRange::secs(0)
         } else {
             self.duration.unwrap_or(DEFAULT_FAULT_DURATION)
@@ -105,7 +105,7 @@ impl Spec {
     /// effect, so they continue after it.
     pub fn end(&self, injections: &[Injection]) -> Duration {
         let observed_until = |injection: &Injection| {
-            let is_instant = self.schedule[injection.entry].fault.is_instant();
+            let is_instant = self.schedule[injection.entry].fault.has(Effect::Instant);
             if is_instant && !self.probes.is_empty() {
                 injection.end + DEFAULT_FAULT_DURATION.min
             } else {
@@ -144,9 +144,7 @@ impl Spec {
 }
 
 fn fault_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
-    let with_parameters = generator.subschema_for::<Fault>();
-    let names: Vec<_> = FAULTS.iter().flat_map(|info| info.names).collect();
-    schemars::json_schema!({ "anyOf": [{ "type": "string", "enum": names }, with_parameters] })
+    fault::schema(generator, FaultKind::of_mode(Mode::Experiment))
 }
 
 #[cfg(test)]
@@ -159,9 +157,9 @@ mod tests {
     fn schedule_expands_to_injections_within_the_duration() {
         let pods = json!({"pods": {}});
         let spec: Spec = serde_json::from_value(json!({"duration": "25s", "schedule": [
-            {"where": pods, "fault": {"pod-pause": {}}},
+            {"where": pods, "fault": {"pause": {}}},
             {"where": pods, "fault": {"pod-delete": {}}, "when": {"every": "10s"}},
-            {"where": pods, "fault": {"pod-loss": {}}, "when": {"at": "15s"}, "for": "2s"},
+            {"where": pods, "fault": {"loss": {}}, "when": {"at": "15s"}, "for": "2s"},
         ]}))
         .unwrap();
         let seconds = |i: &Injection| (i.entry, i.start.as_secs(), i.end.as_secs());

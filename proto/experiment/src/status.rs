@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn run_passes_only_if_every_entry_had_an_effect() {
-        let entry = json!({"fault": {"pod-pause": {}}, "where": {"pods": {}}});
+        let entry = json!({"fault": {"pause": {}}, "where": {"pods": {}}});
         let spec: Spec = serde_json::from_value(json!({"schedule": [entry, entry]})).unwrap();
         let verdict = |injections: &[(usize, u64, InjectionState)]| {
             let mut run = Run::new(&spec, 1);

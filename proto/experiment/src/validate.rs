@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::duration::HumanDuration;
-use crate::fault::{self, Fault, Injector, Peer, VERBS};
+use crate::fault::{DEFAULT_POD_DELAY, Effect, Fault, FaultKind, Injector, Mode, Peer, VERBS};
 use crate::probe::{Check, Probe, Tolerance};
 use crate::spec::{Entry, Spec, When};
 use crate::target::{ClientTarget, Count, PodTarget, Target};
@@ -95,7 +95,7 @@ pub fn explain_integer(field: &str, reason: &str) -> String {
         return reason.to_owned();
     };
     let expected = match expected {
-        "u8" if field.ends_with(".success") || field.ends_with(".percent") => {
+        "u8" if field.ends_with(".success") => {
             let number = found.split('`').nth(1).and_then(|n| n.parse::<f64>().ok());
             let fraction = number.filter(|n| (0.01..=1.0).contains(n));
             let example = fraction.map_or(50.0, |n| n * 100.0);
@@ -127,10 +127,12 @@ pub fn expand_fault_name(entry: &mut Value) {
 /// Fails for any other name, such as that of a fault on machines.
 pub fn check_fault_name(entry: &Value) -> Result {
     let mut names = entry["fault"].as_object().into_iter().flat_map(Map::keys);
-    let Some(name) = names.find(|name| fault::find(name).is_none()) else {
+    let known: Vec<_> = FaultKind::of_mode(Mode::Experiment)
+        .map(FaultKind::name)
+        .collect();
+    let Some(name) = names.find(|name| !known.contains(&name.as_str())) else {
         return Ok(());
     };
-    let known: Vec<_> = fault::FAULTS.iter().map(|info| info.name).collect();
     let reason = format!(
         "{name:?} is not a fault on pods or clients; those are {}",
         known.join(", ")
@@ -249,7 +251,7 @@ fn validate_entry(entry: &Entry, run: Option<HumanDuration>, scope: &Scope) -> R
         validate_name("id", &entry.id)?;
     }
     require(
-        entry.duration.is_none() || !fault.is_instant(),
+        entry.duration.is_none() || !fault.has(Effect::Instant),
         "for",
         format!("{} happens at once, and has no duration", fault.name()),
     )?;
@@ -261,7 +263,10 @@ fn validate_entry(entry: &Entry, run: Option<HumanDuration>, scope: &Scope) -> R
         "must be greater than 0 and at most 24h",
     )?;
     validate_fault(fault, scope).map_err(|e| e.within(&format!("fault.{}", fault.name())))?;
-    match (&entry.target, fault.info().injector == Injector::Server) {
+    match (
+        &entry.target,
+        fault.info().injector == Some(Injector::Server),
+    ) {
         (Target::Pods(pods), false) => {
             validate_pods(pods, fault, scope).map_err(|error| error.within("where.pods"))
         }
@@ -314,21 +319,25 @@ fn validate_delay(field: &str, delay: Duration) -> Result {
 }
 
 fn validate_fault(fault: &Fault, scope: &Scope) -> Result {
+    if let Some(parameter) = fault.unsupported_parameter(Mode::Experiment) {
+        return require(false, parameter, "does not apply to pods");
+    }
     if let Some(traffic) = fault.traffic() {
         validate_length("ports", traffic.ports)?;
         let peer = traffic.peer.map(|peer| validate_peer(peer, scope));
         peer.transpose().map_err(|error| error.within("peer"))?;
     }
     match fault {
-        Fault::PodLoss { percent, .. } => require(
-            (1..=99).contains(percent),
+        Fault::Loss { percent, .. } => require(
+            percent.is_whole_and_partial(),
             "percent",
-            "must be between 1 and 99; use pod-partition to drop all packets",
+            "must be an integer from 1 to 99; use partition to drop all packets",
         ),
-        Fault::PodDelay { by, jitter, .. } => validate_delay("by", by.0.saturating_add(jitter.0)),
-        Fault::PodBandwidth { kbytes, .. } => {
-            require(*kbytes > 0, "kbytes", "must be greater than 0")
+        Fault::Delay { by, jitter, .. } => {
+            let by = by.unwrap_or(DEFAULT_POD_DELAY);
+            validate_delay("by", by.0.saturating_add(jitter.0))
         }
+        Fault::Bandwidth { kbytes, .. } => require(*kbytes > 0, "kbytes", "must be greater than 0"),
         Fault::DnsError { names, .. } => validate_dns_names(names),
         Fault::DnsDelay { by, names } => validate_delay("by", by.0).and(validate_dns_names(names)),
         Fault::CpuPressure { workers } => require(
@@ -402,7 +411,7 @@ fn validate_pods(pods: &PodTarget, fault: &Fault, scope: &Scope) -> Result {
         "must be greater than 0",
     )?;
     let affects_whole_pod = fault.traffic().is_some()
-        || fault.info().injector == Injector::Runner
+        || fault.info().injector == Some(Injector::Runner)
         || matches!(fault, Fault::DnsError { .. } | Fault::DnsDelay { .. });
     require(
         pods.container.is_none() || !affects_whole_pod,
@@ -538,7 +547,7 @@ mod tests {
     }
 
     fn with_probe(probe: Value) -> Value {
-        json!({"schedule": [{"fault": "pod-pause", "where": {"pods": {}}}], "probes": [probe]})
+        json!({"schedule": [{"fault": "pause", "where": {"pods": {}}}], "probes": [probe]})
     }
 
     #[test]
@@ -547,8 +556,8 @@ mod tests {
         let peer = json!({"peer": {"service": "db", "namespace": "other"}});
         let account = json!({"client": {"serviceaccount": "a", "namespace": "other"}});
         for spec in [
-            with_fault(json!("pod-pause"), json!({"pods": {"namespace": "other"}})),
-            with_fault(json!({"pod-loss": peer}), json!({"pods": {}})),
+            with_fault(json!("pause"), json!({"pods": {"namespace": "other"}})),
+            with_fault(json!({"loss": peer}), json!({"pods": {}})),
             with_fault(json!("node-drain"), json!({"pods": {}})),
             with_fault(json!("api-error"), account),
             with_fault(json!("api-error"), json!({"client": {"user": "jane"}})),
@@ -572,19 +581,31 @@ mod tests {
                 "schedule[0].fault: \"pod-kill\" is not a fault on pods or clients",
             ),
             (
+                with_fault(json!("crash"), pods()),
+                "schedule[0].fault: \"crash\" is not a fault on pods or clients",
+            ),
+            (
+                with_fault(json!({"partition": {"shape": "bridge"}}), pods()),
+                "schedule[0].fault.partition.shape: does not apply to pods",
+            ),
+            (
+                with_fault(json!({"loss": {"percent": 0.5}}), pods()),
+                "loss.percent: must be an integer",
+            ),
+            (
                 with_fault(json!("watch-cut"), pods()),
                 "schedule[0].where: watch-cut must target",
             ),
             (
-                with_fault(json!({"pod-loss": {"percent": 100}}), pods()),
-                "pod-loss.percent: must",
+                with_fault(json!({"loss": {"percent": 100}}), pods()),
+                "loss.percent: must",
             ),
             (
-                with_fault(json!("pod-pause"), json!({"pods": {"count": "x"}})),
+                with_fault(json!("pause"), json!({"pods": {"count": "x"}})),
                 "a number or `all`",
             ),
             (
-                with_fault(json!("pod-pause"), json!({"pods": {"selector": "a in"}})),
+                with_fault(json!("pause"), json!({"pods": {"selector": "a in"}})),
                 ".selector: ",
             ),
             (

@@ -177,7 +177,7 @@ fn csi_calls_experiments_and_attach_reach_the_node() {
         site.wait_for(0, "get pvc files", "Bound");
 
         site.wait_for(0, "get experiments", "No resources found");
-        let injected = site.kontiki("chaos inject pod-pause -l app=web --for 2s");
+        let injected = site.kontiki("chaos inject pause -l app=web --for 2s");
         println!("{}", injected.expect_ok());
 
         let counter = "run counter --image=kontiki.dev/demo:1 -- count 100";

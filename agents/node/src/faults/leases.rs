@@ -97,7 +97,7 @@ impl FaultLeases {
         request: PodLease,
         target: TargetPod<'_>,
     ) -> Result<u64, FaultError> {
-        if request.fault.info().injector != Injector::Node {
+        if request.fault.info().injector != Some(Injector::Node) {
             return refuse(format!(
                 "{} is not a fault that a node injects",
                 request.fault.name()

@@ -126,7 +126,7 @@ impl<'a> TargetPod<'a> {
                 return refuse(format!("the container does not mount a volume {volume:?}"));
             }
         }
-        if !matches!(lease.fault, Fault::ContainerKill {} | Fault::PodPause {}) {
+        if !matches!(lease.fault, Fault::ContainerKill {} | Fault::Pause {}) {
             containers.truncate(1);
         }
         if let Fault::MemoryPressure { size } = &lease.fault
@@ -252,9 +252,6 @@ mod tests {
         assert_eq!(affected(fill("host"), None, true), None);
         assert_eq!(affected(fill("own"), None, true).unwrap(), "b");
         assert_eq!(affected(fill("own"), Some("a"), false), None);
-        assert_eq!(
-            affected(json!({"pod-pause": {}}), None, true).unwrap(),
-            "ab"
-        );
+        assert_eq!(affected(json!({"pause": {}}), None, true).unwrap(), "ab");
     }
 }

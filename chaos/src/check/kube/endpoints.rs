@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_experiment::fault::FaultKind;
 use serde_json::Value;
 
 use super::super::{Outcome, Tally, Violation, format_time};
@@ -86,8 +87,8 @@ pub fn check(history: &History) -> Outcome {
         // A simulated node that loses power is no excuse. A real one is, because the harness learns
         // of its containers' exits only from the restarted containerd, and cannot time them.
         let blocks_update = |f: &FaultRecord| {
-            f.nodes.is_empty()
-                || (f.kind != "node-loss" && f.nodes.iter().any(|affected| affected == node))
+            let is_timed = history.is_simulated() && f.kind == FaultKind::PowerLoss;
+            f.nodes.is_empty() || (!is_timed && f.nodes.iter().any(|affected| affected == node))
         };
         history.faults.iter().any(|f| {
             f.took_effect()

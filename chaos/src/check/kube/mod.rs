@@ -43,6 +43,7 @@ pub mod wrongful_delete;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kontiki_experiment::fault::FaultKind;
 use serde_json::Value;
 
 use super::store::revision_times::RevisionTimes;
@@ -326,7 +327,8 @@ fn unfrozen_container_runs(history: &History) -> Vec<ContainerRun<'_>> {
     const MAX_KILL_DELAY: Nanos = SECOND;
     let mut runs = container_runs(history);
     let faults = history.faults.iter();
-    for freeze in faults.filter(|fault| fault.took_effect() && fault.name() == "node-freeze") {
+    for freeze in faults.filter(|fault| fault.took_effect() && fault.kind == FaultKind::NodeFreeze)
+    {
         let frozen = freeze.at..history.heal_time(freeze).saturating_add(MAX_KILL_DELAY);
         for run in &mut runs {
             if frozen.contains(&run.until) && freeze.nodes.iter().any(|node| node == run.node) {
@@ -432,10 +434,9 @@ pub(super) mod tests {
         };
         FaultRecord {
             at: second * SECOND,
-            kind: "node-cut".into(),
             nodes: vec![node.into()],
             outcome,
-            ..FaultRecord::default()
+            ..FaultRecord::new(FaultKind::Partition)
         }
     }
 
@@ -507,7 +508,7 @@ pub(super) mod tests {
             let history = History {
                 node_records: vec![start(1, "n", "a"), exit(exit_at, "n", "a")],
                 faults: vec![FaultRecord {
-                    kind: "node-freeze".into(),
+                    kind: FaultKind::NodeFreeze,
                     ..node_cut(10, "n")
                 }],
                 heals: vec![crate::history::HealRecord {

@@ -4,6 +4,7 @@
 //! Neither a fault of a minority of the servers, nor a wrong clock, nor an outage of all servers
 //! justifies suspecting a node. After all nodes were silent, each has time to return.
 
+use kontiki_experiment::fault::FaultKind;
 use serde_json::Value;
 
 use super::super::{Outcome, Tally, Violation, format_time};
@@ -53,8 +54,9 @@ pub fn check(history: &History) -> Outcome {
         };
         tally.count("silent nodes");
         if !may_miss_heartbeats(history, name, at) {
-            let fault_kinds: Vec<&str> =
-                recent_faults(history, at).map(FaultRecord::name).collect();
+            let fault_kinds: Vec<&str> = recent_faults(history, at)
+                .map(|fault| fault.kind.name())
+                .collect();
             let detail = format!(
                 "node {name} was marked as silent at {}, but no fault justifies that; recent \
                  faults: {fault_kinds:?}",
@@ -120,13 +122,13 @@ fn may_miss_heartbeats(history: &History, node: &str, at: Nanos) -> bool {
 }
 
 fn is_full_outage(history: &History, fault: &FaultRecord) -> bool {
-    fault.name() == "power-loss" && fault.members.len() >= history.header.members.len()
+    fault.kind == FaultKind::PowerLoss && fault.members.len() >= history.header.members.len()
 }
 
 /// Returns how early an eviction at `at` may be, because tolerations are measured on the leader's
 /// wall clock. A server whose clock most others contradict must not evict.
 fn clock_error(history: &History, at: Nanos) -> Nanos {
-    let is_jump = |fault: &&FaultRecord| fault.name() == "clock-jump" && fault.at <= at;
+    let is_jump = |fault: &&FaultRecord| fault.kind == FaultKind::ClockJump && fault.at <= at;
     let mut jumps = history.faults.iter().filter(is_jump).peekable();
     if jumps.peek().is_none() {
         return 0;
@@ -145,7 +147,9 @@ fn check_full_disruption(history: &History, times: &RevisionTimes, tally: &mut T
     let nodes = final_objects(history, NODES_PREFIX).len();
     // Only the simulator's partition always silences a node. A real one may drop just its traffic
     // with other nodes.
-    let is_cut = |fault: &&FaultRecord| fault.kind == "node-cut";
+    let is_cut = |fault: &&FaultRecord| {
+        history.is_simulated() && fault.kind == FaultKind::Partition && !fault.nodes.is_empty()
+    };
     let cuts: Vec<_> = history.faults.iter().filter(is_cut).collect();
     let disruptions = cuts.chunk_by(|a, b| b.at.abs_diff(a.at) < SECOND / 2);
     for cuts in disruptions.filter(|cuts| cuts.len() == nodes && nodes > 1) {
@@ -253,32 +257,33 @@ mod tests {
         assert!(verdict(node_cut(14, "n")));
         assert!(!verdict(node_cut(19, "n")), "too early");
         assert!(!verdict(node_cut(14, "other")));
-        let server_fault = |kind: &str, members: &[usize]| FaultRecord {
-            kind: kind.into(),
+        let server_fault = |kind, members: &[usize]| FaultRecord {
+            kind,
             members: members.into(),
             nodes: vec![],
             ..node_cut(14, "")
         };
-        for kind in ["pause", "port-block", "hang", "disk-full", "slow-member"] {
+        for kind in [
+            FaultKind::Pause,
+            FaultKind::PortBlock,
+            FaultKind::Hang,
+            FaultKind::DiskFull,
+            FaultKind::Delay,
+        ] {
             assert!(!verdict(server_fault(kind, &[0])), "{kind}");
             assert!(verdict(server_fault(kind, &[0, 1])), "{kind}");
         }
-        for kind in ["power-all", "power-loss"] {
-            assert!(!verdict(server_fault(kind, &[0, 1, 2])), "{kind}");
-        }
-        assert!(verdict(server_fault("power-loss", &[0, 1])));
-        assert!(!verdict(server_fault("clock-jump", &[0, 1, 2])));
-        assert!(!verdict(server_fault("compact", &[])));
+        assert!(!verdict(server_fault(FaultKind::PowerLoss, &[0, 1, 2])));
+        assert!(verdict(server_fault(FaultKind::PowerLoss, &[0, 1])));
+        assert!(!verdict(server_fault(FaultKind::ClockJump, &[0, 1, 2])));
+        assert!(!verdict(server_fault(FaultKind::Compact, &[])));
     }
 
     #[test]
-    fn clock_jump_excuses_an_early_eviction_in_both_modes() {
-        for (kind, excuses) in [("wall-jump", true), ("clock-jump", true), ("pause", false)] {
+    fn clock_jump_excuses_an_early_eviction() {
+        for (kind, excuses) in [(FaultKind::ClockJump, true), (FaultKind::Pause, false)] {
             let mut history = History::default();
-            history.faults.push(FaultRecord {
-                kind: kind.into(),
-                ..FaultRecord::default()
-            });
+            history.faults.push(FaultRecord::new(kind));
             assert_eq!(clock_error(&history, SECOND) > 0, excuses, "{kind}");
         }
     }

@@ -101,6 +101,8 @@ fn check_final_state(final_state: &FinalState, log: &ChangeLog<'_>, tally: &mut 
 
 #[cfg(test)]
 mod tests {
+    use kontiki_experiment::fault::FaultKind;
+
     use super::*;
     use crate::check::Verdict;
     use crate::history::{Change, FaultOutcome, FaultRecord, Op, OpRequest, OpResponse};
@@ -125,9 +127,8 @@ mod tests {
             changes: vec![Change::put(2, "k", "a")],
             faults: vec![FaultRecord {
                 at: 5,
-                kind: "power-loss".into(),
                 outcome,
-                ..FaultRecord::default()
+                ..FaultRecord::new(FaultKind::PowerLoss)
             }],
             final_states: vec![FinalState {
                 member: 0,

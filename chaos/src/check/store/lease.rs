@@ -20,6 +20,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use kontiki_experiment::fault::FaultKind;
+
 use super::change_log::ChangeLog;
 use super::linearizability::{format_op, is_linearizable};
 use super::revision_times::RevisionTimes;
@@ -275,7 +277,7 @@ fn check_early_expiry(
         }
         let is_drifting = history.faults.iter().any(|f| {
             let period = f.at.max(op.call)..history.heal_time(f).min(ended_by);
-            f.name() == "clock-drift"
+            f.kind == FaultKind::ClockDrift
                 && !period.is_empty()
                 && !leadership.periods_as_leader(f, period).is_empty()
         });
@@ -524,9 +526,8 @@ mod tests {
             };
             let pause = FaultRecord {
                 at: SECOND,
-                kind: "pause".into(),
                 members: members.into(),
-                ..FaultRecord::default()
+                ..FaultRecord::new(FaultKind::Pause)
             };
             let mut history = History {
                 ops: vec![grant(), read(9, 2)],
@@ -555,12 +556,11 @@ mod tests {
                 pods: Vec::new(),
                 id: 1,
                 at: 0,
-                kind: "drift".into(),
                 members: vec![0],
                 nodes: Vec::new(),
                 detail: String::new(),
                 outcome,
-                ..FaultRecord::default()
+                ..FaultRecord::new(FaultKind::ClockDrift)
             };
             let changes = vec![
                 Change {

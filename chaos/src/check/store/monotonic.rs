@@ -145,6 +145,8 @@ pub fn check_read_your_writes(history: &History) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_experiment::fault::FaultKind;
+
     use super::*;
     use crate::check::Verdict;
     use crate::history::{FaultRecord, KvOp, KvOpResult, OpRequest, OpResponse, RangeQuery};
@@ -212,9 +214,8 @@ mod tests {
         );
         let fault = FaultRecord {
             at: 5,
-            kind: "power-loss".into(),
             members: vec![1],
-            ..FaultRecord::default()
+            ..FaultRecord::new(FaultKind::PowerLoss)
         };
         let restarted = History {
             faults: vec![fault],

@@ -96,6 +96,8 @@ fn check_monotonic(
 
 #[cfg(test)]
 mod tests {
+    use kontiki_experiment::fault::FaultKind;
+
     use super::*;
     use crate::check::Verdict;
     use crate::history::FaultRecord;
@@ -140,12 +142,11 @@ mod tests {
         let follower = |at, term, applied| sample(at, 0, Role::Follower, term, applied);
         let power_loss = FaultRecord {
             at: 5,
-            kind: "power-loss".into(),
             members: vec![0],
-            ..FaultRecord::default()
+            ..FaultRecord::new(FaultKind::PowerLoss)
         };
         let wipe = FaultRecord {
-            kind: "replace-member".into(),
+            kind: FaultKind::ReplaceMember,
             ..power_loss.clone()
         };
         assert!(

@@ -1,5 +1,9 @@
 //! The causes that `kontiki status` may give for each fault.
 
+use kontiki_experiment::fault::FaultKind;
+
+use crate::history::FaultRecord;
+
 /// What status must and may say about the targets of a fault.
 #[derive(Clone, Copy, Debug)]
 pub struct Diagnosis {
@@ -100,8 +104,13 @@ const DIAGNOSES: &[Diagnosis] = &[
     Diagnosis { side_effects: REACHED_BY_NAME, ..dependency("dependency/dns", &["dns"]) },
 ];
 
+/// Returns the row for a recorded fault. Status is not about the user's pods.
+pub fn of(fault: &FaultRecord) -> Option<&'static Diagnosis> {
+    find(fault.kind, &fault.variant).filter(|_| fault.pods.is_empty())
+}
+
 /// Returns the row for a fault's name and variant.
-pub fn find(kind: &str, variant: &str) -> Option<&'static Diagnosis> {
+pub fn find(kind: FaultKind, variant: &str) -> Option<&'static Diagnosis> {
     let path = format!("{kind}/{variant}/");
     DIAGNOSES.iter().find(|row| {
         path.strip_prefix(row.fault)

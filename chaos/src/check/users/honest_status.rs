@@ -137,9 +137,8 @@ impl<'a> Situation<'a> {
 
     fn explains(&self, problem: &ReportedProblem) -> bool {
         let is_target = |fault: &&FaultRecord| blames_target(self.history, fault, problem);
-        let allows_cause = |fault: &FaultRecord| {
-            causes::find(&fault.kind, &fault.variant).is_none_or(|row| row.allows(&problem.cause))
-        };
+        let allows_cause =
+            |fault: &FaultRecord| causes::of(fault).is_none_or(|row| row.allows(&problem.cause));
         self.repaired.iter().any(is_target)
             || (self.detectable.iter()).any(|fault| is_target(fault) && allows_cause(fault))
     }
@@ -177,7 +176,7 @@ fn check_coverage(history: &History, fault: &FaultRecord, tally: &mut Tally) {
 /// Checks that some status named a fault that the cluster repairs by itself. Such a fault is usually
 /// over before [`DETECTION_TIMEOUT`], but the operator must still learn of it.
 fn check_self_healed(history: &History, fault: &FaultRecord, tally: &mut Tally) {
-    let row = causes::find(&fault.kind, &fault.variant);
+    let row = causes::of(fault);
     let repaired = history.repair_time(fault);
     if !row.is_some_and(|row| row.heals_itself) || !is_majority_healthy(history, fault.at, repaired)
     {
@@ -203,7 +202,7 @@ fn is_detectable(history: &History, fault: &FaultRecord, sample: &StatusSample) 
 }
 
 fn surely_in_effect_until(history: &History, fault: &FaultRecord) -> Nanos {
-    let may_exit = causes::find(&fault.kind, &fault.variant).is_some_and(|row| row.may_exit);
+    let may_exit = causes::of(fault).is_some_and(|row| row.may_exit);
     let lag = if may_exit { EXIT_LAG } else { 0 };
     history.repair_time(fault).saturating_sub(lag)
 }
@@ -213,9 +212,7 @@ pub fn is_healthy_during(history: &History, fault: &FaultRecord, member: usize) 
 }
 
 fn must_be_named(fault: &FaultRecord) -> bool {
-    fault.took_effect()
-        && causes::find(&fault.kind, &fault.variant)
-            .is_some_and(|row| row.is_required(&fault.variant))
+    fault.took_effect() && causes::of(fault).is_some_and(|row| row.is_required(&fault.variant))
 }
 
 fn server_name(history: &History, member: usize) -> &str {
@@ -244,7 +241,7 @@ fn blames_target(history: &History, fault: &FaultRecord, problem: &ReportedProbl
 /// Returns whether `problems` name every target of `fault` with a right cause. If a dependency is
 /// broken for all servers, naming one of them or the whole cluster is enough.
 pub fn names(history: &History, fault: &FaultRecord, problems: &[ReportedProblem]) -> bool {
-    let causes = causes::find(&fault.kind, &fault.variant).map_or(&[][..], |row| row.causes);
+    let causes = causes::of(fault).map_or(&[][..], |row| row.causes);
     let with_cause = || (problems.iter()).filter(|p| causes.contains(&p.cause.as_str()));
     if is_shared_fault(history, fault) {
         return with_cause().any(|problem| blames_target(history, fault, problem));
@@ -255,7 +252,7 @@ pub fn names(history: &History, fault: &FaultRecord, problems: &[ReportedProblem
 }
 
 fn expected_problem(history: &History, fault: &FaultRecord) -> String {
-    let causes = causes::find(&fault.kind, &fault.variant).map_or(&[][..], |row| row.causes);
+    let causes = causes::of(fault).map_or(&[][..], |row| row.causes);
     let machines = if is_shared_fault(history, fault) {
         "any server".to_owned()
     } else {

@@ -15,10 +15,12 @@ pub mod stable_leader;
 
 use std::collections::BTreeSet;
 
+use kontiki_experiment::fault::FaultKind;
+
 use crate::history::{FaultOutcome, FaultRecord, History, Nanos};
 
 /// The faults that break something that servers call, and not the servers themselves.
-const CALLEE_FAULTS: &[&str] = &["dependency", "reconcile-bug"];
+const CALLEE_FAULTS: &[FaultKind] = &[FaultKind::Dependency, FaultKind::ReconcileBug];
 
 /// Returns the faults that were injected at some time from `from` to `until`. A fault without proof
 /// is included, because it may have taken effect.
@@ -38,7 +40,7 @@ fn faults_during(
 fn is_majority_healthy(history: &History, from: Nanos, until: Nanos) -> bool {
     // A rolling restart names all servers, but stops one at a time.
     let makes_sick = |fault: &&FaultRecord| {
-        !CALLEE_FAULTS.contains(&fault.kind.as_str()) && fault.kind != "rolling-restart"
+        !CALLEE_FAULTS.contains(&fault.kind) && fault.kind != FaultKind::RollingRestart
     };
     faults_during(history, from, until).all(|fault| {
         let at = fault.at.max(from);
@@ -53,8 +55,7 @@ fn is_majority_healthy(history: &History, from: Nanos, until: Nanos) -> bool {
 /// Returns whether a dependency or a controller is broken for all servers, which all count as
 /// healthy.
 fn is_shared_fault(history: &History, fault: &FaultRecord) -> bool {
-    CALLEE_FAULTS.contains(&fault.kind.as_str())
-        && fault.members.len() == history.header.members.len()
+    CALLEE_FAULTS.contains(&fault.kind) && fault.members.len() == history.header.members.len()
 }
 
 #[cfg(test)]
@@ -67,14 +68,13 @@ mod tests {
     pub(super) fn history_with_fault(kind: &str, variant: &str, members: &[usize]) -> History {
         let fault = FaultRecord {
             at: 20 * SECOND,
-            kind: kind.into(),
             variant: variant.into(),
             members: members.into(),
             detail: kind.into(),
             outcome: FaultOutcome::Installed {
                 proof: String::new(),
             },
-            ..FaultRecord::default()
+            ..FaultRecord::new(FaultKind::from_name(kind).unwrap())
         };
         let heal = HealRecord {
             at: 50 * SECOND,

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_experiment::fault::FaultKind;
 use serde_json::Value;
 
 use super::{faults_during, is_majority_healthy, is_shared_fault};
@@ -115,8 +116,9 @@ fn check_bystanders(history: &History, tally: &mut Tally) {
     let mut report = |revision: i64, node: &str, what: String| {
         let at = times.existed_by(revision).unwrap_or(history.end_time());
         // A node stays healthy while a copy of it runs.
-        let has_node_fault = recent_faults(history, at)
-            .any(|fault| fault.kind != "node-copy" && fault.nodes.iter().any(|name| name == node));
+        let has_node_fault = recent_faults(history, at).any(|fault| {
+            fault.kind != FaultKind::NodeCopy && fault.nodes.iter().any(|name| name == node)
+        });
         if !has_node_fault && is_majority_healthy(history, at.saturating_sub(ROLLOUT_TIMEOUT), at) {
             let detail = format!("{what} at {}", format_time(at));
             tally.fail(Violation::new(NAME, detail).revision(revision).at(at));
@@ -245,7 +247,7 @@ mod tests {
         assert_eq!(check(&history).violations().len(), 2);
         history.faults[0].nodes = vec!["n".into()];
         assert_eq!(check(&history).verdict, Verdict::Pass);
-        history.faults[0].kind = "node-copy".into();
+        history.faults[0].kind = FaultKind::NodeCopy;
         assert_eq!(check(&history).violations().len(), 2);
     }
 }

@@ -1,6 +1,8 @@
 //! The check `stable-leader`: an election needs a fault that hits the leader and that another server
 //! does not have. Neither load, nor a fault of a follower, nor one that all servers share is a reason.
 
+use kontiki_experiment::fault::FaultKind;
+
 use super::faults_during;
 use crate::check::kube::SECOND;
 use crate::check::{Outcome, Tally, Violation, format_time};
@@ -23,20 +25,20 @@ const SPARING_RAFT: [&str; 5] = [
 
 /// The faults of a single server, or of a minority, that leave the links between the others and the
 /// leader alone. Any other fault of servers may cause an election.
-const LOCAL: [&str; 9] = [
-    "crash",
-    "pause",
-    "port-block",
-    "hang",
-    "fd-exhaustion",
-    "memory-limit",
-    "other-settings",
-    "stale-data",
-    "server-copy",
+const LOCAL: [FaultKind; 9] = [
+    FaultKind::Crash,
+    FaultKind::Pause,
+    FaultKind::PortBlock,
+    FaultKind::Hang,
+    FaultKind::FdExhaustion,
+    FaultKind::MemoryLimit,
+    FaultKind::OtherSettings,
+    FaultKind::StaleData,
+    FaultKind::ServerCopy,
 ];
 
 /// The faults that restart their target, after which the harness makes it the leader again.
-const HANDED_BACK: [&str; 2] = ["memory-limit", "other-settings"];
+const HANDED_BACK: [FaultKind; 2] = [FaultKind::MemoryLimit, FaultKind::OtherSettings];
 
 /// Runs the check `stable-leader` on a run that creates Deployments.
 pub fn check(history: &History) -> Outcome {
@@ -56,7 +58,7 @@ pub fn check(history: &History) -> Outcome {
         };
         let mut faults = faults_during(history, sample.at.saturating_sub(AFTERMATH), sample.at);
         let is_handed_back = |fault: &FaultRecord| {
-            HANDED_BACK.contains(&fault.kind.as_str()) && fault.members == [sample.member]
+            HANDED_BACK.contains(&fault.kind) && fault.members == [sample.member]
         };
         if !faults.any(|fault| may_depose(history, fault, leader) || is_handed_back(fault)) {
             let name = |member: usize| history.header.members.get(member).cloned();
@@ -76,12 +78,12 @@ fn may_depose(history: &History, fault: &FaultRecord, leader: usize) -> bool {
     let path = format!("{}/{}", fault.kind, fault.variant);
     let spares_raft = SPARING_RAFT.iter().any(|start| path.starts_with(start));
     let servers = history.header.members.len();
-    if fault.kind == "overload" || !fault.nodes.is_empty() {
+    if fault.kind == FaultKind::Overload || !fault.nodes.is_empty() {
         false
     } else if fault.members.len() == servers {
         !spares_raft
     } else {
-        let is_local = LOCAL.contains(&fault.kind.as_str()) && fault.members.len() * 2 < servers;
+        let is_local = LOCAL.contains(&fault.kind) && fault.members.len() * 2 < servers;
         fault.members.contains(&leader) || !(is_local || spares_raft)
     }
 }

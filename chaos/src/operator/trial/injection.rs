@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::Result;
 use kontiki_agents::experiment::leases::update_on_servers;
 use kontiki_experiment::duration::HumanDuration;
-use kontiki_experiment::fault::Fault;
+use kontiki_experiment::fault::{Fault, FaultKind};
 use kontiki_experiment::lease::{ClientLease, LeaseTerm, MAX_TTL};
 use tokio::time::Instant;
 
 use super::{ActiveFault, SLOW_OPERATOR_FACTOR, Trial};
-use crate::operator::fault::{FaultKey, FaultKind};
+use crate::operator::fault::{FaultKey, SearchFault};
 use crate::operator::timeline::Event;
 
 impl ActiveFault {
@@ -21,7 +21,7 @@ impl ActiveFault {
     }
 
     fn is_momentary(&self) -> bool {
-        self.key.kind.hits_one_call() && !self.key.kind.holds_events()
+        self.key.fault.hits_one_call() && !self.key.fault.holds_events()
     }
 }
 
@@ -44,7 +44,7 @@ impl Trial<'_> {
         key: &FaultKey,
         revision: Option<i64>,
     ) -> Result<()> {
-        if key.kind == FaultKind::Down {
+        if key.fault.kind == FaultKind::Down {
             self.operator.stop().await?;
             self.record_hit(key, true);
             return self.restart_operator_after(self.test.lag()).await;
@@ -95,12 +95,12 @@ impl Trial<'_> {
             let has_hit = self.renew(&fault).await?
                 && fault
                     .key
-                    .kind
+                    .fault
                     .has_effect(&self.outcome.calls[fault.key.step]);
             if has_hit && !self.outcome.hits.contains(&fault.key) {
                 self.record_hit(&fault.key, fault.is_momentary());
             }
-            if has_hit && fault.key.kind == FaultKind::ClientKill {
+            if has_hit && fault.key.fault.kind == FaultKind::ClientKill {
                 self.operator.kill().await?;
                 self.end_fault(&fault).await?;
                 self.restart_operator_after(Duration::ZERO).await?;
@@ -121,9 +121,11 @@ impl Trial<'_> {
         Ok(())
     }
 
-    pub(super) async fn end_faults(&mut self, is_selected: fn(FaultKind) -> bool) -> Result<()> {
+    pub(super) async fn end_faults(&mut self, is_selected: fn(SearchFault) -> bool) -> Result<()> {
         let faults = &mut self.active_faults;
-        let ended: Vec<_> = faults.extract_if(.., |f| is_selected(f.key.kind)).collect();
+        let ended: Vec<_> = faults
+            .extract_if(.., |f| is_selected(f.key.fault))
+            .collect();
         for fault in &ended {
             self.end_fault(fault).await?;
         }
@@ -132,7 +134,7 @@ impl Trial<'_> {
 
     pub(super) fn holds_events(&self) -> bool {
         let mut faults = self.active_faults.iter();
-        faults.any(|fault| fault.key.kind.holds_events())
+        faults.any(|fault| fault.key.fault.holds_events())
     }
 
     /// Returns whether the operator has done all that it does without the events. The hold also
@@ -146,7 +148,7 @@ impl Trial<'_> {
     /// The operator gets the step's whole timeout to catch up.
     pub(super) async fn release_events_if_due(&mut self, has_acted: bool) -> Result<()> {
         if self.holds_events() && !self.is_starting && self.is_hold_over(has_acted) {
-            self.end_faults(FaultKind::holds_events).await?;
+            self.end_faults(SearchFault::holds_events).await?;
             self.last_activity = Instant::now();
             self.begin_step_timeout();
         }

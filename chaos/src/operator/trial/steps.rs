@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use kontiki_experiment::fault::FaultKind;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{Mode, SLOW_OPERATOR_FACTOR, Trial};
 use crate::manifests;
-use crate::operator::fault::{Aim, FaultKey, FaultKind, is_work, may_retry};
+use crate::operator::fault::{Aim, FaultKey, is_work, may_retry};
 use crate::operator::reference::{self, Symptom, SymptomKind};
 use crate::operator::scenario::{Action, Step};
 use crate::operator::snapshot::{Identity, live_objects};
@@ -26,14 +27,14 @@ impl Trial<'_> {
     pub(super) async fn run_step(&mut self, step: usize) -> Result<Vec<Symptom>> {
         let scenario = self.test.scenario;
         let (travels, faults): (Vec<_>, Vec<_>) =
-            (self.mode.faults().iter()).partition(|key| key.kind == FaultKind::TimeTravel);
+            (self.mode.faults().iter()).partition(|key| key.fault.kind == FaultKind::TimeTravel);
         let is_missable = self.is_missable(step);
         self.outcome
             .missable_steps
             .extend(is_missable.then_some(step));
         let mut is_missed = false;
         for key in faults.into_iter().filter(|key| key.step == step) {
-            is_missed |= key.kind == FaultKind::MissedState && key.aim == Aim::Everything;
+            is_missed |= key.fault.kind == FaultKind::MissedState && key.aim == Aim::Everything;
             self.begin_fault(key, None).await?;
         }
         if is_missed && is_missable && self.miss_deletion(step).await? {
@@ -78,7 +79,7 @@ impl Trial<'_> {
     /// The step is complete, so the operator must not delete anything.
     async fn travel_back(&mut self, step: usize, key: &FaultKey) -> Result<Vec<Symptom>> {
         let calls = &self.outcome.calls[key.step];
-        let write = key.kind.aims(calls).find(|(aim, _)| *aim == key.aim);
+        let write = key.fault.aims(calls).find(|(aim, _)| *aim == key.aim);
         let Some(revision) = write.map(|(_, call)| call.revision) else {
             return Ok(Vec::new());
         };

@@ -18,6 +18,7 @@ use kontiki_agents::experiment::{RunConfig, Runner};
 use kontiki_client::Client;
 use kontiki_control::Kind;
 use kontiki_control::plural::counted;
+use kontiki_experiment::fault::Fault;
 use kontiki_experiment::status::{Phase, Run};
 use kontiki_experiment::validate::Scope;
 use recorder::ExperimentRecorder;
@@ -28,7 +29,6 @@ use super::progress;
 use super::user_command::UserEnv;
 use crate::load::kv::RunContext;
 use crate::plan::Plan;
-use crate::plan::fault::Fault;
 use crate::{HarnessConfig, manifests};
 
 /// How long the nodes may take to become ready, and then the workloads.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use kontiki_agents::experiment::RunHost;
 use kontiki_base::BoxFuture;
 use kontiki_experiment::probe::Failure;
+use kontiki_experiment::spec::Entry;
 use kontiki_experiment::status::{InjectionState, InjectionStatus, Run, Sample, millis};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -18,7 +19,6 @@ use crate::history::{
 };
 use crate::load::kv::RunContext;
 use crate::plan::Plan;
-use crate::plan::application::label_of;
 use crate::real::progress;
 use crate::real::user_command::UserEnv;
 
@@ -29,8 +29,7 @@ pub(super) struct ExperimentRecorder {
     run: Arc<RunContext>,
     user_env: Arc<UserEnv>,
     command_dir: Option<PathBuf>,
-    /// The label of each entry of the schedule.
-    labels: Vec<String>,
+    schedule: Vec<Entry>,
     recorded_injections: Mutex<BTreeSet<usize>>,
     /// The latest result of each probe.
     results: Mutex<BTreeMap<String, bool>>,
@@ -39,12 +38,11 @@ pub(super) struct ExperimentRecorder {
 
 impl ExperimentRecorder {
     pub(super) fn new(plan: &Plan, run: Arc<RunContext>, user_env: Arc<UserEnv>) -> Self {
-        let entries = plan.application.schedule.iter();
         Self {
             run,
             user_env,
             command_dir: plan.application.dir.clone(),
-            labels: entries.map(label_of).collect(),
+            schedule: plan.application.schedule.clone(),
             recorded_injections: Mutex::default(),
             results: Mutex::default(),
             refusal: Notify::new(),
@@ -68,7 +66,8 @@ impl ExperimentRecorder {
         };
         let id = FIRST_FAULT_ID + u32::try_from(injection.index).unwrap_or(0);
         let at = injection.start_ms * 1_000_000;
-        let label = &self.labels[injection.entry];
+        let entry = &self.schedule[injection.entry];
+        let label = entry.label();
         let pods: Vec<String> = injection.pods.iter().map(|pod| pod.name.clone()).collect();
         let targets = if pods.is_empty() {
             String::new()
@@ -83,11 +82,10 @@ impl ExperimentRecorder {
         self.run.recorder.record(Record::Fault(FaultRecord {
             id,
             at,
-            kind: injection.fault.clone(),
             pods,
-            detail: label.clone(),
+            detail: label.to_owned(),
             outcome,
-            ..FaultRecord::default()
+            ..FaultRecord::new(entry.fault.kind())
         }));
         let at = injection.end_ms * 1_000_000;
         self.run.recorder.record(Record::Heal(HealRecord {

@@ -25,6 +25,7 @@ use anyhow::{Context as _, Result, ensure};
 use credentials::{ClientCredentials, Listener};
 use host::{Host, HostFactory};
 use kontiki_base::env::Env;
+use kontiki_experiment::fault::{Dependency, Fault, Unsynced};
 use kontiki_local::host::tool;
 use kontiki_local::launch::cluster::{
     AGENT_PORT, ServerAddresses, StaticCluster, agent_flags, flag, issue_admin, server_flags,
@@ -47,7 +48,6 @@ use crate::HarnessConfig;
 use crate::history::NodeRecord;
 use crate::load::dial::{ClusterWallClock, ServerPort, TlsCredentials};
 use crate::load::rest::ServerClient;
-use crate::plan::fault::{Dependency, Fault, Unsynced};
 use crate::plan::{self, Plan, Topology};
 
 /// Maximum time for a process to exit after SIGKILL.
@@ -173,7 +173,7 @@ pub(crate) fn required_disk(plan: &Plan) -> plan::Disk {
         let is_disk_fault = matches!(
             f,
             Fault::FsyncEio {}
-                | Fault::LyingFsync {}
+                | Fault::LyingFsync { .. }
                 | Fault::DiskFull {}
                 | Fault::DiskSlow { .. }
                 | Fault::DiskStall {}

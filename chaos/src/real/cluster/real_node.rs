@@ -1,11 +1,11 @@
 //! A node with real containers: a testbed node in one of the run's network namespaces.
 
 use anyhow::{Context as _, Result};
+use kontiki_experiment::fault::Fault;
 use kontiki_experiment::fault::Fault as ApplicationFault;
 use kontiki_local::host::tool;
 use kontiki_local::nodes::StandaloneNode;
 
-use crate::plan::fault::Fault;
 use crate::plan::{self, Plan};
 use crate::real::disk::Disk;
 use crate::real::net;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use hickory_server::proto::op::{Message, ResponseCode};
 use hickory_server::proto::rr::{RData, Record, RecordType};
+use kontiki_experiment::fault::Failure;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
 use super::responses::{SLOW_RESPONSE_DELAY, WEB_PAGE};
-use crate::plan::fault::Failure;
 use crate::real::net::CLIENTS_IP;
 
 pub(super) const DNS_PORT: u16 = 53;

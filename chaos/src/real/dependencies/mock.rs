@@ -16,6 +16,7 @@ use hyper_util::service::TowerToHyperService;
 use kontiki_cluster::pki::leaf::CertFiles;
 use kontiki_cluster::pki::local_ca::LocalCa;
 use kontiki_cluster::pki::profile::Subject;
+use kontiki_experiment::fault::{Dependency, Failure};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
@@ -29,7 +30,6 @@ use tokio_rustls::TlsAcceptor;
 use super::bucket::Bucket;
 use super::dns;
 use super::responses::{self, SLOW_RESPONSE_DELAY, WEB_PAGE};
-use crate::plan::fault::{Dependency, Failure};
 use crate::real::net::{self, CLIENTS_IP};
 use crate::real::system::run_scope::RunScope;
 

@@ -26,13 +26,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kontiki_experiment::fault::{Dependency, Failure, Fault, Setting};
 use mock::Mock;
 
 use super::disk::faulty_fs::{DiskFaults, FaultyFs};
 use super::net;
 use super::system::run_scope::RunScope;
 use crate::plan::Plan;
-use crate::plan::fault::{Dependency, Failure, Fault, Setting};
 
 /// How long a write to a slow file takes.
 const SLOW_WRITE_DELAY: Duration = Duration::from_millis(500);

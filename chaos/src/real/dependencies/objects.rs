@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use kontiki_experiment::fault::Dependency;
 use serde_json::{Value, json};
 
 use super::Dependencies;
@@ -14,7 +15,6 @@ use crate::load::rest::{ClusterClient, Request};
 use crate::load::rollouts::{
     OPTIONAL_WEBHOOK_NAMESPACE, REQUIRED_WEBHOOK_NAMESPACE, WEBHOOK_TIMEOUT, create_namespace,
 };
-use crate::plan::fault::Dependency;
 use crate::real::net::CLIENTS_IP;
 
 pub(super) const AGGREGATED_GROUP: &str = "aggregated.chaos.test";

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use http_body::Frame;
+use kontiki_experiment::fault::Dependency;
 use serde_json::{Value, json};
 
 use super::objects::AGGREGATED_GROUP;
 use crate::check::kube::array_at;
-use crate::plan::fault::Dependency;
 
 /// How long a slow mock takes to answer: longer than many clients wait, but within the default
 /// timeout of a webhook.

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use kontiki_experiment::fault::{Dependency, Setting};
 use kontiki_local::launch::cluster::flag;
 use serde_json::{Value, json};
 
 use super::bucket::BUCKET_NAME;
 use super::{Dependencies, resolver};
 use crate::plan::Plan;
-use crate::plan::fault::{Dependency, Setting};
 
 const CA_FILE: &str = "ca.crt";
 const AUDIT_POLICY_FILE: &str = "audit-policy.json";

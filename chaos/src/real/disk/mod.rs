@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use faulty_fs::FaultyFs;
+use kontiki_experiment::fault::Unsynced;
 use kontiki_local::host::tool::{self, ToolError};
 
 use super::system::native;
 use super::system::run_scope::RunScope;
-use crate::plan::fault::Unsynced;
 use crate::plan::{self, PlanRng};
 
 /// The size of an ext4 image. The file is sparse, so unused space takes no disk space.

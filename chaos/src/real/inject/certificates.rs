@@ -138,7 +138,7 @@ impl Injector {
         retry(|attempt| {
             run_as_admin(
                 &self.server_for_attempt(attempt).host,
-                "authority rotate --keep-old",
+                "ca rotate --keep-old",
             )
         })
         .await?;
@@ -160,7 +160,7 @@ impl Injector {
             // An earlier attempt may have taken effect despite failing. Repeating the command would
             // then start another rotation.
             if is_old_ca_trusted {
-                run_as_admin(&server.host, "authority rotate").await?;
+                run_as_admin(&server.host, "ca rotate").await?;
             }
             Ok(())
         })

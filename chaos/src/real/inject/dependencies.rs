@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use kontiki_control::plural::counted;
+use kontiki_experiment::fault::{Bug, Dependency, Failure};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::load::deployment::workload_manifest;
 use crate::load::rest::Request;
-use crate::plan::fault::{Bug, Dependency, Failure};
 
 /// How often each target gets a request that needs the broken dependency.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kontiki_experiment::fault::Unsynced;
+
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::plan::PlanRng;
-use crate::plan::fault::Unsynced;
 use crate::real::disk::faulty_fs::{DiskFaults, FaultCounters, FaultyFs};
 
 impl Injector {

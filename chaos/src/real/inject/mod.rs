@@ -35,6 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kontiki_experiment::fault::{self, DEFAULT_SERVER_DELAY, Effect, Fault, FaultKind};
 use parking_lot::Mutex;
 
 use super::cluster::LocalCluster;
@@ -44,7 +45,6 @@ use crate::history::{self, FaultOutcome, HealRecord, Nanos, Record};
 use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
 use crate::load::rest::{ClusterClient, ServerClient};
-use crate::plan::fault::Fault;
 use crate::plan::{Entry, Event, Injection, Mode, Plan, PlanRng, Target};
 
 /// Maximum time to wait for a server to serve again after a fault. The server counts as impaired
@@ -89,8 +89,7 @@ pub(crate) struct Injector {
 /// The record of one attempted fault.
 #[derive(Clone, Debug)]
 pub(crate) struct InjectedFault {
-    /// The fault's name.
-    pub(crate) kind: &'static str,
+    pub(crate) kind: FaultKind,
     /// When the fault was injected.
     pub(crate) at: Nanos,
     pub(crate) healed_at: Nanos,
@@ -315,7 +314,8 @@ impl Injector {
         entry: &Entry,
         rng: &mut PlanRng,
     ) -> Result<(FaultTargets, Vec<usize>), InjectError> {
-        let is_exempt = !entry.fault.impairs_server() || self.plan.budget.mode == Mode::BeyondModel;
+        let is_exempt =
+            !entry.fault.has(Effect::ImpairsServer) || self.plan.budget.mode == Mode::BeyondModel;
         let deadline =
             self.run.now() + u64::try_from(BUDGET_TIMEOUT.as_nanos()).unwrap_or(u64::MAX);
         loop {
@@ -427,11 +427,11 @@ impl Injector {
             .iter()
             .map(|n| self.cluster.nodes[*n].name.clone())
             .collect();
-        let kind = entry.fault.name();
+        let kind = entry.fault.kind();
         let fault = history::FaultRecord {
             id,
             at,
-            kind: kind.to_owned(),
+            kind,
             variant: entry.fault.variant(),
             in_effect: self.in_effect.lock().remove(&id),
             members: targets.servers.clone(),
@@ -517,13 +517,17 @@ impl Injector {
                 shape,
                 direction,
                 plane,
+                ..
             } => {
                 self.partition(targets, (*shape, *direction, *plane), fault_duration, rng)
                     .await
             }
-            Fault::Loss { percent } => self.loss(targets, *percent, fault_duration).await,
-            Fault::Bandwidth { kbytes } => self.bandwidth(targets, *kbytes, fault_duration).await,
-            Fault::Delay { by, jitter } => {
+            Fault::Loss { percent, .. } => self.loss(targets, *percent, fault_duration).await,
+            Fault::Bandwidth { kbytes, .. } => {
+                self.bandwidth(targets, *kbytes, fault_duration).await
+            }
+            Fault::Delay { by, jitter, .. } => {
+                let by = by.unwrap_or(DEFAULT_SERVER_DELAY);
                 self.delay(targets, by.0, jitter.0, fault_duration, rng)
                     .await
             }
@@ -531,14 +535,14 @@ impl Injector {
                 self.power_loss(targets, *unsynced, fault_duration, rng, id)
                     .await
             }
-            Fault::LyingFsync {} => self.lying_fsync(targets, fault_duration, rng).await,
+            Fault::LyingFsync { .. } => self.lying_fsync(targets, fault_duration, rng).await,
             Fault::FsyncEio {} => self.fsync_eio(targets, fault_duration).await,
             Fault::DiskFull {} => self.disk_full(targets, fault_duration).await,
             Fault::DiskSlow { by } => self.disk_slow(targets, by.0, fault_duration).await,
             Fault::DiskStall {} => self.disk_stall(targets, fault_duration).await,
             Fault::BitRot {} => self.bit_rot(targets, fault_duration, rng).await,
             Fault::ClockJump { ms } => self.clock_jump(targets, *ms, fault_duration, id).await,
-            Fault::Overload { clients, bytes } => {
+            Fault::Overload { clients, bytes, .. } => {
                 self.overload(*clients, *bytes, fault_duration, id).await
             }
             Fault::ReplaceMember {} => self.replace_member(targets).await,
@@ -572,9 +576,10 @@ impl Injector {
                     .await
             }
             Fault::ReconcileBug { how } => self.reconcile_bug(*how, fault_duration, id).await,
-            Fault::Duplicate { .. } | Fault::ClockDrift { .. } => {
-                Err(InjectError::Skipped(fault.info().limitation.into()))
+            _ if fault.kind().supports(fault::Mode::Real) => {
+                Err(format!("there is no injector for {}", fault.name()).into())
             }
+            _ => Err(InjectError::Skipped(fault.info().limitation.into())),
         }
     }
 

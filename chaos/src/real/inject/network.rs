@@ -4,10 +4,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use kontiki_control::plural::counted;
+use kontiki_experiment::fault::{Direction, Percent, Plane, Port, Shape};
 
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::plan::PlanRng;
-use crate::plan::fault::{Direction, Plane, Port, Shape};
 use crate::real::net::{CLIENTS_NETNS, Net, PortRule};
 
 /// If the harness does not heal a cut on time, the kernel ends it this much later.
@@ -129,6 +129,7 @@ impl Injector {
                     rest.iter().copied().filter(|s| !half.contains(s)).collect();
                 (names(&half), names(&other))
             }
+            Shape::Ring | Shape::Random => unreachable!("plans cannot have the shape {shape:?}"),
         };
         let peers = directed_links(direction, &side, &other);
         // A bridge partition separates only the other members. Its target stays connected to all of
@@ -272,7 +273,7 @@ impl Injector {
     pub(super) async fn loss(
         &self,
         targets: &FaultTargets,
-        percent: u8,
+        percent: Percent,
         duration: Duration,
     ) -> Proof {
         let net = self.net()?;

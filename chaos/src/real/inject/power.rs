@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use kontiki_experiment::fault::Unsynced;
 use nix::sys::signal::Signal;
 
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::plan::PlanRng;
-use crate::plan::fault::Unsynced;
 
 /// Maximum time for a killed process to exit, even if it is waiting for its disk.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use kontiki_experiment::fault::{Direction, Fault, Plane, Unsynced};
 use tokio::task::block_in_place;
 
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::plan::PlanRng;
-use crate::plan::fault::{Direction, Fault, Plane, Unsynced};
 use crate::real::cluster::real_node::RealNode;
 
 /// If the harness does not reconnect a node, the kernel does so this long after the fault.

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use kontiki_experiment::fault::Setting;
 use kontiki_local::host::tool;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::etcd::etcdserverpb::{MoveLeaderRequest, StatusRequest, StatusResponse};
@@ -11,7 +12,6 @@ use nix::sys::signal::Signal;
 
 use super::{FaultTargets, InjectError, Injector, Proof, monitor};
 use crate::load::kv::member_channel;
-use crate::plan::fault::Setting;
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,6 +14,7 @@ use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
+use kontiki_experiment::fault::Percent;
 use kontiki_local::host::netns;
 use kontiki_local::host::tool::{self, ToolError};
 
@@ -323,7 +324,7 @@ impl Net {
     pub(crate) fn add_loss(
         &self,
         name: &str,
-        percent: u8,
+        percent: Percent,
         duration: Duration,
     ) -> Result<(), ToolError> {
         self.add_timed_rule(
@@ -512,7 +513,8 @@ mod tests {
             let cuts = net.nft_list("set bridge chaos cut").unwrap();
             !cuts.contains("10.99.0.11")
         });
-        net.add_loss("s1", 99, Duration::from_secs(60)).unwrap();
+        net.add_loss("s1", Percent::whole(99), Duration::from_secs(60))
+            .unwrap();
         eventually("a packet is lost", || {
             net.probe("s1", "s2").unwrap();
             net.counter("lost").unwrap() > 0

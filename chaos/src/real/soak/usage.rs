@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use kontiki_experiment::fault::Dependency;
 use kontiki_local::launch::supervisor::Process;
 use tokio::task::JoinSet;
 
 use super::credentials::read_validity;
 use crate::history::{Record, Resource, UsageSample};
 use crate::load::kv::RunContext;
-use crate::plan::fault::Dependency;
 use crate::real::cluster::LocalCluster;
 use crate::real::disk::faulty_fs::FaultyFs;
 

@@ -6,19 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::ValueEnum as _;
 use kontiki_client::kubeconfig;
 use kontiki_control::plural::counted;
+use kontiki_experiment::fault::FaultKind;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::api::ExternalCluster;
 use super::self_command;
-use crate::history::{FaultOutcome, FaultRecord, HealRecord, Record};
+use crate::history::{FaultRecord, HealRecord, Record};
 use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
 use crate::plan::{Plan, PlanRng};
-use crate::real::args::Allow;
 use crate::real::inject::{InjectError, Proof, outcome_of};
 use crate::real::progress;
 use crate::real::system::watchdog::Watchdog;
@@ -81,15 +80,15 @@ fn skipped(reason: &str) -> InjectError {
 }
 
 /// Describes each allowed fault that the run has not tested.
-pub(super) fn untested(allowed: &[Allow], faults: &[FaultRecord]) -> Vec<String> {
-    let took_effect = |name: &str| {
-        let mut own = faults.iter().filter(|fault| fault.detail == name);
-        own.any(|fault| matches!(fault.outcome, FaultOutcome::Installed { .. }))
+pub(super) fn untested(allowed: &[FaultKind], faults: &[FaultRecord]) -> Vec<String> {
+    let took_effect = |kind| {
+        faults
+            .iter()
+            .any(|fault| fault.kind == kind && fault.took_effect())
     };
-    let values = allowed.iter().filter_map(Allow::to_possible_value);
-    values
-        .map(|value| value.get_name().to_owned())
-        .filter(|name| !took_effect(name))
+    allowed
+        .iter()
+        .filter(|kind| !took_effect(**kind))
         .map(|name| format!("{name} never took effect: raise --duration, or do not allow it"))
         .collect()
 }
@@ -101,7 +100,7 @@ fn show_status(remaining: Duration, faults: u32) {
 
 impl ExternalInjector<'_> {
     /// Injects the allowed faults in turn until the plan's duration has elapsed.
-    pub(super) async fn inject(&self, plan: &Plan, allowed: &[Allow], interval: Duration) {
+    pub(super) async fn inject(&self, plan: &Plan, allowed: &[FaultKind], interval: Duration) {
         let env = self.run.env.as_ref();
         let mut rng = PlanRng::new(plan.seed, "target");
         let mut id = 0;
@@ -121,24 +120,21 @@ impl ExternalInjector<'_> {
         env.sleep(remaining).await;
     }
 
-    async fn run_fault(&self, id: u32, fault: Allow, rng: &mut PlanRng) {
+    async fn run_fault(&self, id: u32, kind: FaultKind, rng: &mut PlanRng) {
         let at = self.run.now();
-        // The history keeps the released names.
-        let (kind, outcome) = match fault {
-            Allow::PodDelete => ("delete-pods", self.delete_pods().await),
-            Allow::NodeDrain => ("drain", self.drain(id, rng).await),
-            Allow::AgentPause => ("stop-agents", self.stop_agent(id, rng).await),
-        };
-        let outcome = outcome_of(&outcome);
-        let name = crate::catalogue::canonical_name(kind);
-        progress::print_line(&format!("{:>7.1} s  {name:<16} {outcome}", at as f64 / 1e9));
+        let outcome = outcome_of(&match kind {
+            FaultKind::PodDelete => self.delete_pods().await,
+            FaultKind::NodeDrain => self.drain(id, rng).await,
+            FaultKind::AgentPause => self.stop_agent(id, rng).await,
+            _ => Err(format!("there is no injector for {kind}").into()),
+        });
+        progress::print_line(&format!("{:>7.1} s  {kind:<16} {outcome}", at as f64 / 1e9));
         self.run.recorder.record(Record::Fault(FaultRecord {
             id,
             at,
-            kind: kind.into(),
-            detail: name.into(),
+            detail: kind.name().into(),
             outcome,
-            ..FaultRecord::default()
+            ..FaultRecord::new(kind)
         }));
         self.run.recorder.record(Record::Heal(HealRecord {
             id,
@@ -284,6 +280,7 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::history::FaultOutcome;
 
     #[test]
     fn agents_of_other_clusters_are_not_paused() {
@@ -306,16 +303,21 @@ mod tests {
 
     #[test]
     fn allowed_fault_that_was_skipped_or_had_no_turn_is_reported() {
-        let record = |kind: &'static str, proof: Proof| FaultRecord {
-            detail: crate::catalogue::canonical_name(kind).into(),
+        let record = |kind, proof: Proof| FaultRecord {
             outcome: outcome_of(&proof),
-            ..FaultRecord::default()
+            ..FaultRecord::new(kind)
         };
-        let allowed = [Allow::PodDelete, Allow::NodeDrain, Allow::AgentPause];
-        let mut faults =
-            ["delete-pods", "drain", "stop-agents"].map(|kind| record(kind, Ok(String::new())));
+        let allowed = [
+            FaultKind::PodDelete,
+            FaultKind::NodeDrain,
+            FaultKind::AgentPause,
+        ];
+        let mut faults = allowed.map(|kind| record(kind, Ok(String::new())));
         assert!(untested(&allowed, &faults).is_empty());
-        faults[1] = record("drain", Err(skipped("the cluster has no nodes")));
+        faults[1] = record(
+            FaultKind::NodeDrain,
+            Err(skipped("the cluster has no nodes")),
+        );
         let missing = untested(&allowed, &faults[..2]);
         assert_eq!(missing.len(), 2, "{missing:?}");
         assert!(missing[0].starts_with("node-drain never took effect"));

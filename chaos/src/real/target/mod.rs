@@ -295,8 +295,8 @@ mod tests {
         };
         for flags in [
             "--plan leader-kill",
-            "--plan leader-kill --allow drain",
-            "--plan calm --allow drain",
+            "--plan leader-kill --allow node-drain",
+            "--plan calm --allow node-drain",
             "--every 5s",
         ] {
             assert!(
@@ -304,7 +304,7 @@ mod tests {
                 "{flags}"
             );
         }
-        for flags in ["", "--plan calm", "--allow drain --every 5s"] {
+        for flags in ["", "--plan calm", "--allow node-drain --every 5s"] {
             check(flags).unwrap();
         }
     }

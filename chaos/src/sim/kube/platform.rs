@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use kontiki_base::BoxFuture;
 use kontiki_client::ApiConfig;
+use kontiki_experiment::fault::Port;
 use kontiki_server::fitness::simulated::Platform;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
 use super::api_client::parse_server_url;
-use crate::plan::fault::Port;
 use crate::sim::oracle::Oracle;
 use crate::sim::runtime::rt::SimProcess;
 use crate::sim::transport::net::Net;

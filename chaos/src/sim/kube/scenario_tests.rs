@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use kontiki_experiment::fault::Fault;
+
 use crate::check::kube::{self, PODS_PREFIX, SECOND, array_at, disruption_reason, uid};
 use crate::check::store::revision_times::RevisionTimes;
 use crate::check::{Outcome, Verdict};
@@ -10,7 +12,7 @@ use crate::history::History;
 use crate::plan::{HumanDuration, builtin};
 use crate::sim::run::run;
 use crate::sim::schedule::workload::Workload;
-use crate::sim::schedule::{Fault, MemberSelector, Schedule};
+use crate::sim::schedule::{Cut, Schedule, Target};
 use crate::sim::tests::cluster_schedule;
 
 #[track_caller]
@@ -91,7 +93,7 @@ fn small_pod_is_bound_promptly_behind_pods_that_fit_nowhere() {
 #[test]
 #[ignore = "release check: simulates a cluster for about a minute"]
 fn experiments_continue_under_a_new_leader() {
-    let kill = |second| (second, Fault::Crash(MemberSelector::Leader), 1);
+    let kill = |second| (second, Fault::Crash {}, Target::LEADER, 1);
     let mut schedule = cluster_schedule(vec![Workload::Experiments], &[kill(7), kill(11)]);
     schedule.knobs.nodes = 2;
     schedule.knobs.steady = false;
@@ -188,7 +190,7 @@ fn endpoint_is_replaced_in_a_slice_that_has_shrunk() {
 
 #[test]
 fn pods_leave_tainted_devices_across_a_change_of_leader() {
-    let kill = (5, Fault::Crash(MemberSelector::Leader), 1);
+    let kill = (5, Fault::Crash {}, Target::LEADER, 1);
     let mut schedule = cluster_schedule(vec![Workload::Devices], &[kill]);
     schedule.knobs.nodes = 2;
     schedule.knobs.steady = false;
@@ -233,7 +235,14 @@ fn scheduler_allocates_a_second_device_before_its_informer_shows_the_first() {
 
 #[test]
 fn node_that_is_only_cut_off_keeps_its_pods_and_the_last_endpoints() {
-    let cuts = [0, 1].map(|node| (8 + 14 * u64::from(node), Fault::NodePartition(node), 10));
+    let cuts = [0, 1].map(|node| {
+        (
+            8 + 14 * u64::from(node),
+            Cut::NODE.partition(),
+            Target::Node(node),
+            10,
+        )
+    });
     let mut schedule = cluster_schedule(vec![Workload::Front, Workload::Addresses], &cuts);
     schedule.knobs.members = 1;
     schedule.knobs.nodes = 2;
@@ -254,12 +263,12 @@ fn false_alarms_hit_each_kind_of_writer_and_only_a_fenced_volume_moves() {
 
 #[test]
 fn addresses_leave_frozen_servers_and_nodes_and_never_have_two_owners() {
-    let pause = |member| Fault::Pause(MemberSelector::Member(member));
+    let pause = |second, member| (second, Fault::Pause {}, Target::member(member), 4);
     let faults = [
-        (9, pause(0), 4),
-        (9, Fault::NodePartition(0), 14),
-        (15, pause(1), 4),
-        (21, pause(2), 4),
+        pause(9, 0),
+        (9, Cut::NODE.partition(), Target::Node(0), 14),
+        pause(15, 1),
+        pause(21, 2),
     ];
     let mut schedule = cluster_schedule(vec![Workload::Addresses], &faults);
     schedule.knobs.nodes = 2;

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use kontiki_experiment::fault::{Fault, FaultKind};
 use tokio::time::Instant;
 
 use super::{ActiveFault, Nemesis, OBSERVE_INTERVAL, START_STOP_TIMEOUT};
 use crate::sim::cluster::MemberState;
 use crate::sim::runtime::rt::SimProcess;
 use crate::sim::runtime::trace::{SIMULATOR, TraceEvent};
-use crate::sim::schedule::Fault;
+use crate::sim::schedule::Target;
 
 impl Nemesis<'_> {
     pub(super) async fn heal_expired_faults(&mut self, now: Instant) {
@@ -34,48 +35,46 @@ impl Nemesis<'_> {
         );
         let members: Vec<usize> = fault.members.iter().copied().collect();
         self.record_heal(fault.id);
+        if let Target::Node(node) = fault.entry.target
+            && fault.entry.fault.kind() != FaultKind::Partition
+        {
+            return self.end_node_fault(&fault.entry.fault, node.into()).await;
+        }
         match fault.entry.fault {
-            Fault::Crash(_) | Fault::PowerLoss { .. } | Fault::BitRot(_) => {
-                members.iter().for_each(|n| self.cluster.start_member(*n))
-            }
-            Fault::PowerLossAll { .. } => {
+            Fault::PowerLoss { .. } if fault.entry.target == Target::Cluster => {
                 (0..self.cluster.hosts.len()).for_each(|n| self.cluster.start_member(n))
             }
-            Fault::Stop(_) => {
+            Fault::Crash {} | Fault::PowerLoss { .. } | Fault::BitRot {} => {
+                members.iter().for_each(|n| self.cluster.start_member(*n))
+            }
+            Fault::Stop {} | Fault::RollingRestart {} => {
                 self.cluster.kill_members(&members, None).await;
                 members.iter().for_each(|n| self.cluster.start_member(*n));
             }
-            Fault::Pause(_) => self.for_each_process(&members, SimProcess::resume),
-            Fault::Hang(_) => {
+            Fault::Pause {} => self.for_each_process(&members, SimProcess::resume),
+            Fault::Hang {} => {
                 self.restart_aborted().await;
                 self.for_each_process(&members, SimProcess::end_hang);
             }
-            Fault::NodeCopy(_) => self.end_node_copy().await,
-            Fault::Partition(_) | Fault::Flapping { .. } | Fault::NodePartition(_) => {
+            Fault::Partition { .. } | Fault::Flapping { .. } => {
                 self.set_cuts(&fault.cuts, false);
                 self.restore_cuts();
             }
             Fault::PortBlock { .. } => self.apply_port_blocks(),
-            Fault::RuntimeCrash(n) => self.heal_runtime(usize::from(n)).await,
-            Fault::AgentCrash(n) | Fault::NodeFreeze(n) | Fault::NodePowerLoss(n) => {
-                self.heal_node(usize::from(n)).await
-            }
-            Fault::DelayAll { .. } | Fault::DelayUpTo { .. } | Fault::Delay { .. } => {
-                self.for_each_link(|net, a, b| net.set_delay(a, b, None))
-            }
-            Fault::LossAll { .. } | Fault::Loss { .. } => {
+            Fault::Delay { .. } => self.for_each_link(|net, a, b| net.set_delay(a, b, None)),
+            Fault::Loss { .. } | Fault::Duplicate { .. } => {
                 self.for_each_link(|net, a, b| net.set_loss(a, b, 0, 0))
             }
             Fault::Bandwidth { .. } => {
                 self.for_each_link(|net, a, b| net.set_bandwidth(a, b, None))
             }
-            Fault::DiskSlow { .. } | Fault::DiskStall(_) => members
+            Fault::DiskSlow { .. } | Fault::DiskStall {} => members
                 .iter()
                 .for_each(|n| self.cluster.disk(*n).set_latency(Duration::ZERO)),
             Fault::Overload { .. } => {
                 (0..self.cluster.hosts.len()).for_each(|n| self.cluster.set_max_cpu_wait(n, 0))
             }
-            Fault::FsyncEio(_) | Fault::DiskFull(_) => {
+            Fault::FsyncEio {} | Fault::DiskFull {} => {
                 for n in &members {
                     self.cluster.disk(*n).set_full(false);
                     self.cluster.disk(*n).fail_syncs(0);
@@ -87,19 +86,15 @@ impl Nemesis<'_> {
                 let all: Vec<usize> = (0..self.cluster.hosts.len()).collect();
                 self.for_each_process(&all, |process| process.set_drift(0));
             }
-            Fault::LyingFsync { torn, .. } => {
-                self.cluster.kill_members(&members, Some(torn)).await;
+            Fault::LyingFsync { unsynced } => {
+                self.cluster.kill_members(&members, Some(unsynced)).await;
                 for n in &members {
                     self.cluster.disk(*n).set_ignore_syncs(false);
                     self.cluster.start_member(*n);
                 }
             }
-            Fault::Reset(_)
-            | Fault::Flush(_)
-            | Fault::ClockJump { .. }
-            | Fault::Transfer(_)
-            | Fault::Compact => {}
-            Fault::ReplaceMember(_) | Fault::RemoveMember(_) | Fault::AddMember(_) => {}
+            // The other faults happen once, or end by themselves.
+            _ => {}
         }
     }
 
@@ -127,12 +122,12 @@ impl Nemesis<'_> {
     pub(super) async fn restart_aborted(&mut self) {
         for n in 0..self.cluster.hosts.len() {
             if self.cluster.process(n).is_some_and(|p| !p.is_alive()) {
-                let kind = "watchdog-restart";
+                let kind = FaultKind::WatchdogRestart;
                 let id = self.record_fault(kind, vec![n], Vec::new(), String::new());
                 self.cluster.kill_members(&[n], None).await;
                 self.cluster.start_member(n);
                 self.record_heal(id);
-                self.counts.entry(kind).or_default().0 += 1;
+                self.counts.entry(kind.name()).or_default().0 += 1;
             }
         }
     }

@@ -2,17 +2,16 @@
 //! slow, lossy or bandwidth-limited.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
+use kontiki_experiment::fault::{Direction, Fault, Plane, Shape};
 use tokio::time::Instant;
 
 use super::Nemesis;
-use crate::plan::fault::Direction;
 use crate::sim::etcd::load;
 use crate::sim::etcd::load::FIRST_CLIENT;
 use crate::sim::kube;
 use crate::sim::runtime::trace::NodeId;
-use crate::sim::schedule::{Fault, MemberSelector, PartitionShape};
+use crate::sim::schedule::{Cut, MemberSelector};
 use crate::sim::transport::net::Net;
 
 impl Nemesis<'_> {
@@ -44,10 +43,15 @@ impl Nemesis<'_> {
             .for_each(|(a, b)| action(&self.cluster.net, a, b));
     }
 
-    pub(super) fn for_each_link_of(&self, n: usize, action: impl Fn(&Net, NodeId, NodeId)) {
-        let target = self.cluster.hosts[n].node;
+    /// Applies an action to the links of one member or, without one, to all links.
+    pub(super) fn for_each_link_of(
+        &self,
+        member: Option<usize>,
+        action: impl Fn(&Net, NodeId, NodeId),
+    ) {
+        let target = member.map(|n| self.cluster.hosts[n].node);
         self.for_each_link(|net, a, b| {
-            if a == target || b == target {
+            if target.is_none_or(|target| a == target || b == target) {
                 action(net, a, b);
             }
         });
@@ -74,12 +78,8 @@ impl Nemesis<'_> {
     pub(super) fn apply_port_blocks(&self) {
         let mut routes = BTreeSet::new();
         for active in &self.active {
-            let (
-                Fault::PortBlock {
-                    port, direction, ..
-                },
-                Some(member),
-            ) = (active.entry.fault, active.members.first())
+            let (&Fault::PortBlock { port, direction }, Some(member)) =
+                (&active.entry.fault, active.members.first())
             else {
                 continue;
             };
@@ -103,12 +103,15 @@ impl Nemesis<'_> {
             .collect()
     }
 
-    /// Returns the links that a partition cuts.
-    pub(super) fn links_to_cut(
-        &mut self,
-        shape: PartitionShape,
-        victim: Option<usize>,
-    ) -> Vec<(NodeId, NodeId)> {
+    /// Returns the links that a partition cuts. `member` is the one to isolate, if any.
+    pub(super) fn links_to_cut(&mut self, cut: Cut, member: usize) -> Vec<(NodeId, NodeId)> {
+        if cut.plane == Plane::Clients {
+            let member = self.cluster.hosts[member].node;
+            let clients = (0..load::client_count(self.cluster.knobs)).map(|c| FIRST_CLIENT + c);
+            return clients
+                .flat_map(|client| [(client, member), (member, client)])
+                .collect();
+        }
         // Shapes are defined in terms of positions in this list.
         let members = self.cluster.occupied_hosts();
         let count = members.len();
@@ -118,35 +121,30 @@ impl Nemesis<'_> {
                 .flat_map(|a| (0..count).map(move |b| (a, b)))
                 .filter(|(a, b)| a != b)
         };
-        let target = victim.and_then(|n| position(&n)).unwrap_or(0);
+        let target = position(&member).unwrap_or(0);
         let minority: BTreeSet<usize> =
             self.leader_minority().iter().filter_map(position).collect();
-        let chosen: Vec<(usize, usize)> = match shape {
-            PartitionShape::Alone(_) => pairs()
-                .filter(|(a, b)| *a == target || *b == target)
+        let chosen: Vec<(usize, usize)> = match cut.shape {
+            Shape::Isolate => pairs()
+                .filter(|(from, to)| match cut.direction {
+                    Direction::Both => *from == target || *to == target,
+                    Direction::In => *to == target,
+                    Direction::Out => *from == target,
+                })
                 .collect(),
-            PartitionShape::Deaf(_) => pairs().filter(|(_, b)| *b == target).collect(),
-            PartitionShape::Mute(_) => pairs().filter(|(a, _)| *a == target).collect(),
-            PartitionShape::LeaderInMinority => pairs()
+            Shape::Halves => pairs()
                 .filter(|(a, b)| minority.contains(a) != minority.contains(b))
                 .collect(),
             // The member in the middle can reach both sides.
-            PartitionShape::Bridge => pairs()
+            Shape::Bridge => pairs()
                 .filter(|(a, b)| {
                     (*a < count / 2 && *b > count / 2) || (*a > count / 2 && *b < count / 2)
                 })
                 .collect(),
-            PartitionShape::Ring => pairs()
+            Shape::Ring => pairs()
                 .filter(|(a, b)| count > 3 && a.abs_diff(*b) != 1 && a.abs_diff(*b) != count - 1)
                 .collect(),
-            PartitionShape::Random => pairs().filter(|_| self.rng.chance(300_000)).collect(),
-            PartitionShape::ClientsOf(selector) => {
-                let member = self.cluster.hosts[self.cluster.resolve(selector)].node;
-                let clients = (0..load::client_count(self.cluster.knobs)).map(|c| FIRST_CLIENT + c);
-                return clients
-                    .flat_map(|client| [(client, member), (member, client)])
-                    .collect();
-            }
+            Shape::Random => pairs().filter(|_| self.rng.chance(300_000)).collect(),
         };
         let node = |position: usize| self.cluster.hosts[members[position]].node;
         chosen
@@ -156,13 +154,13 @@ impl Nemesis<'_> {
     }
 
     pub(super) fn flap(&mut self, index: usize, now: Instant) {
-        let Fault::Flapping { every_ms, .. } = self.active[index].entry.fault else {
+        let Fault::Flapping { every, .. } = self.active[index].entry.fault else {
             return;
         };
         let Some((due, cut)) = self.active[index].next_flap.filter(|(due, _)| *due <= now) else {
             return;
         };
-        self.active[index].next_flap = Some((due + Duration::from_millis(every_ms.into()), !cut));
+        self.active[index].next_flap = Some((due + every.0, !cut));
         let cuts = self.active[index].cuts.clone();
         self.set_cuts(&cuts, !cut);
         self.restore_cuts();

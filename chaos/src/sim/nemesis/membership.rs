@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use kontiki_base::ids::MemberId;
+use kontiki_experiment::fault::{Fault, FaultKind, JoinMode, Unsynced};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -13,7 +14,7 @@ use super::operator::MembershipGoal;
 use super::{Nemesis, OBSERVE_INTERVAL};
 use crate::sim::cluster::MemberState;
 use crate::sim::runtime::trace::{SIMULATOR, TraceEvent};
-use crate::sim::schedule::{Fault, JoinMode, ScheduledFault, TornWrites};
+use crate::sim::schedule::ScheduledFault;
 use crate::sim::transport::peers::peer_url;
 
 /// After all faults are healed, the membership must reach its intended state within this time.
@@ -80,7 +81,7 @@ impl Nemesis<'_> {
         let has_bit_rot = self
             .active
             .iter()
-            .any(|active| matches!(active.entry.fault, Fault::BitRot(_)));
+            .any(|active| matches!(active.entry.fault, Fault::BitRot {}));
         !has_bit_rot && (0..usize::from(self.cluster.knobs.members)).all(is_intact)
     }
 
@@ -91,16 +92,14 @@ impl Nemesis<'_> {
         n: usize,
     ) -> bool {
         let change = match entry.fault {
-            Fault::ReplaceMember(_) | Fault::RemoveMember(_) if !self.can_lose_member(n) => None,
-            Fault::ReplaceMember(_) => {
-                self.cluster
-                    .kill_members(&[n], Some(TornWrites::Nothing))
-                    .await;
+            Fault::ReplaceMember {} | Fault::RemoveMember {} if !self.can_lose_member(n) => None,
+            Fault::ReplaceMember {} => {
+                self.cluster.kill_members(&[n], Some(Unsynced::Drop)).await;
                 self.cluster.hosts[n].vacant = true;
                 self.start_removal(n)
             }
-            Fault::RemoveMember(_) => self.start_removal(n),
-            Fault::AddMember(join_mode) => {
+            Fault::RemoveMember {} => self.start_removal(n),
+            Fault::AddMember { join: join_mode } => {
                 let initial_members = usize::from(self.cluster.knobs.members);
                 let can_add = self.membership_change.is_none() && self.all_members_intact();
                 let free = (initial_members..self.cluster.hosts.len())
@@ -248,7 +247,12 @@ impl Nemesis<'_> {
         self.cluster.kill_members(&[machine], None).await;
         self.cluster.replace_disk(machine);
         // The next process on this machine is a different member, which starts with no data.
-        let id = self.record_fault("new-member", vec![machine], Vec::new(), String::new());
+        let id = self.record_fault(
+            FaultKind::NewMember,
+            vec![machine],
+            Vec::new(),
+            String::new(),
+        );
         self.record_heal(id);
         (!is_temporary).then(|| self.start_addition(machine, false))
     }
@@ -260,7 +264,7 @@ impl Nemesis<'_> {
             (0..initial_members).find(|n| initial_members > 1 && self.cluster.hosts[*n].vacant);
         if let Some(change) = lost.and_then(|n| self.start_removal(n)) {
             let id = self.record_fault(
-                "replace-member",
+                FaultKind::ReplaceMember,
                 vec![change.machine],
                 Vec::new(),
                 "its disk was corrupt".into(),

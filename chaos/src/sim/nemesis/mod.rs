@@ -18,6 +18,9 @@ mod operator;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kontiki_experiment::fault::{
+    DEFAULT_SERVER_DELAY, Effect, Fault, FaultKind, Plane, Port, Shape, Unsynced,
+};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -28,11 +31,8 @@ use super::kube::node::Machine;
 use super::oracle::TriggerEvent;
 use super::runtime::rng::RngStream;
 use super::runtime::trace::{NodeId, SIMULATOR, TraceEvent};
-use super::schedule::{
-    Fault, MemberSelector, PartitionShape, Schedule, ScheduledFault, TornWrites, Trigger,
-};
+use super::schedule::{Cut, Schedule, ScheduledFault, Target, Trigger};
 use crate::history::{self, FaultOutcome, HealRecord, OpRequest, OpResponse, Record, Recorder};
-use crate::plan::fault::Port;
 
 /// A fault that waits for its trigger is skipped after this time.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,6 +42,13 @@ const START_STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How often the oracle observes the members.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A delayed message takes at least this long.
+const MIN_DELAY: Duration = Duration::from_micros(200);
+
+/// Under `overload`, each task of a server waits up to this long for a CPU, unless the fault says
+/// otherwise.
+const OVERLOAD_CPU_WAIT: Duration = Duration::from_millis(100);
 
 /// How often each kind of fault was injected and skipped.
 pub type FaultCounts = BTreeMap<&'static str, (u32, u32)>;
@@ -117,9 +124,9 @@ impl<'a> Nemesis<'a> {
             {
                 next += 1;
                 match entry.on {
-                    Trigger::Now => self.inject(*entry, None).await,
+                    Trigger::Now => self.inject(entry.clone(), None).await,
                     Trigger::VoteGranted | Trigger::Elected | Trigger::Writing => {
-                        self.armed.push((*entry, now + TRIGGER_TIMEOUT))
+                        self.armed.push((entry.clone(), now + TRIGGER_TIMEOUT))
                     }
                 }
             }
@@ -192,7 +199,7 @@ impl<'a> Nemesis<'a> {
     /// Injects an armed fault whose target has writes that are not fsynced yet.
     async fn inject_on_unsynced_write(&mut self) {
         let ready = |(entry, _): &(ScheduledFault, Instant)| {
-            let victim = self.victims(&entry.fault, None).first().copied();
+            let victim = self.victims(entry, None).first().copied();
             entry.on == Trigger::Writing
                 && victim.is_some_and(|n| self.cluster.disk(n).has_unsynced_writes())
         };
@@ -229,58 +236,29 @@ impl<'a> Nemesis<'a> {
             .collect()
     }
 
-    /// Returns the members that a fault would impair.
-    fn victims(&self, fault: &Fault, target_override: Option<usize>) -> BTreeSet<usize> {
-        let single = |selector: MemberSelector| {
-            BTreeSet::from([target_override.unwrap_or_else(|| self.cluster.resolve(selector))])
-        };
-        let all = || (0..self.cluster.hosts.len()).collect();
-        let cut = |shape: &PartitionShape| match shape {
-            PartitionShape::Alone(selector)
-            | PartitionShape::Deaf(selector)
-            | PartitionShape::Mute(selector) => single(*selector),
-            PartitionShape::ClientsOf(_) => BTreeSet::new(),
-            PartitionShape::LeaderInMinority => self.leader_minority().into_iter().collect(),
-            PartitionShape::Bridge | PartitionShape::Ring | PartitionShape::Random => all(),
-        };
-        match fault {
-            Fault::Crash(selector)
-            | Fault::Stop(selector)
-            | Fault::Pause(selector)
-            | Fault::Hang(selector)
-            | Fault::FsyncEio(selector)
-            | Fault::DiskFull(selector)
-            | Fault::BitRot(selector) => single(*selector),
-            Fault::PowerLoss { who: selector, .. }
-            | Fault::LyingFsync { who: selector, .. }
-            | Fault::DiskSlow { who: selector, .. }
-            | Fault::DelayUpTo { who: selector, .. } => single(*selector),
-            Fault::Loss { who: selector, .. }
-            | Fault::Delay { who: selector, .. }
-            | Fault::PortBlock { who: selector, .. }
-            | Fault::Bandwidth { who: selector, .. } => single(*selector),
-            Fault::DiskStall(selector)
-            | Fault::ReplaceMember(selector)
-            | Fault::RemoveMember(selector) => single(*selector),
-            Fault::Partition(shape) | Fault::Flapping { shape, .. } => cut(shape),
-            // These faults are brief, or affect all members without endangering any member's state.
-            Fault::PowerLossAll { .. }
-            | Fault::DelayAll { .. }
-            | Fault::LossAll { .. }
-            | Fault::Reset(_)
-            | Fault::Flush(_) => BTreeSet::new(),
-            Fault::ClockJump { .. }
-            | Fault::ClockDrift { .. }
-            | Fault::Transfer(_)
-            | Fault::Compact
-            | Fault::AddMember(_) => BTreeSet::new(),
-            Fault::Overload { .. } => BTreeSet::new(),
-            Fault::AgentCrash(_)
-            | Fault::RuntimeCrash(_)
-            | Fault::NodeFreeze(_)
-            | Fault::NodePowerLoss(_)
-            | Fault::NodeCopy(_)
-            | Fault::NodePartition(_) => BTreeSet::new(),
+    /// Returns the member that a target means now, if it means one.
+    fn member_of(&self, target: Target) -> Option<usize> {
+        match target {
+            Target::Server(selector) => Some(self.cluster.resolve(selector)),
+            Target::Cluster | Target::Node(_) => None,
+        }
+    }
+
+    /// Returns the members that a fault would impair. Apart from a partition, a fault on the whole
+    /// cluster impairs none: it is brief, or endangers no member's state.
+    fn victims(&self, entry: &ScheduledFault, target_override: Option<usize>) -> BTreeSet<usize> {
+        let impairs =
+            entry.fault.has(Effect::ImpairsServer) || entry.fault.kind() == FaultKind::Duplicate;
+        match Cut::of(&entry.fault).map(|cut| (cut.plane, cut.shape)) {
+            Some((Plane::Clients, _)) => BTreeSet::new(),
+            Some((_, Shape::Halves)) => self.leader_minority().into_iter().collect(),
+            Some((_, Shape::Bridge | Shape::Ring | Shape::Random)) => {
+                (0..self.cluster.hosts.len()).collect()
+            }
+            Some((_, Shape::Isolate)) | None => {
+                let member = self.member_of(entry.target).filter(|_| impairs);
+                BTreeSet::from_iter(member.map(|n| target_override.unwrap_or(n)))
+            }
         }
     }
 
@@ -288,20 +266,20 @@ impl<'a> Nemesis<'a> {
     /// single member affect all members, and are always allowed.
     fn exceeds_tolerance(&self, fault: &Fault, victims: &BTreeSet<usize>) -> bool {
         let affects_all =
-            victims.len() == self.cluster.hosts.len() && !matches!(fault, Fault::BitRot(_));
+            victims.len() == self.cluster.hosts.len() && !matches!(fault, Fault::BitRot {});
         let impaired = self.impaired_members();
         let over_limit = impaired.union(victims).count() > self.max_impaired();
         // A corrupt WAL loses one copy of acknowledged data. No other copy may be lost meanwhile,
         // even if the schedule allows it.
         let is_last_copy = |n: &usize| !impaired.is_empty() || !self.can_lose_member(*n);
-        let risks_data_loss = matches!(fault, Fault::BitRot(_) | Fault::ReplaceMember(_))
+        let risks_data_loss = matches!(fault, Fault::BitRot {} | Fault::ReplaceMember {})
             && victims.iter().any(is_last_copy);
         risks_data_loss
             || (!self.schedule.beyond_model && !affects_all && !victims.is_empty() && over_limit)
     }
 
     async fn inject(&mut self, entry: ScheduledFault, target_override: Option<usize>) {
-        let victims = self.victims(&entry.fault, target_override);
+        let victims = self.victims(&entry, target_override);
         let kind = entry.fault.name();
         if self.exceeds_tolerance(&entry.fault, &victims) {
             self.counts.entry(kind).or_default().1 += 1;
@@ -318,13 +296,13 @@ impl<'a> Nemesis<'a> {
         let victim = victims.iter().next().copied();
         let is_membership_change = matches!(
             entry.fault,
-            Fault::ReplaceMember(_) | Fault::RemoveMember(_) | Fault::AddMember(_)
+            Fault::ReplaceMember {} | Fault::RemoveMember {} | Fault::AddMember { .. }
         );
         let injected = if is_membership_change {
             self.start_membership_change(&entry, victim.unwrap_or(0))
                 .await
         } else {
-            self.start_fault(&entry.fault, victim, &mut cuts).await
+            self.start_fault(&entry, victim, &mut cuts).await
         };
         let counts = self.counts.entry(kind).or_default();
         if !injected {
@@ -338,8 +316,8 @@ impl<'a> Nemesis<'a> {
             1,
             entry.for_ms,
             format_args!(
-                "{} for {} ms; impaired members: {victims:?}",
-                entry.fault, entry.for_ms
+                "{entry} for {} ms; impaired members: {victims:?}",
+                entry.for_ms
             ),
         );
         if is_membership_change {
@@ -347,27 +325,18 @@ impl<'a> Nemesis<'a> {
             return;
         }
         let next_flap = match entry.fault {
-            Fault::Flapping { every_ms, .. } => Some((
-                Instant::now() + Duration::from_millis(every_ms.into()),
-                true,
-            )),
+            Fault::Flapping { every, .. } => Some((Instant::now() + every.0, true)),
             _ => None,
         };
         let until = Instant::now() + Duration::from_millis(entry.for_ms);
-        // A full power loss affects every member.
-        let affects_all = matches!(entry.fault, Fault::PowerLossAll { .. });
-        let members = if affects_all {
-            (0..self.cluster.hosts.len()).collect()
-        } else {
-            let targets = victims.iter().copied();
-            targets.chain(self.unimpaired_target(entry.fault)).collect()
-        };
+        let members = self.affected_members(&entry, &victims);
         let id = self.record_fault(
             entry.fault.kind(),
             members,
-            self.affected_nodes(&entry.fault),
+            self.affected_nodes(entry.target),
             self.schedule.fault_name(&entry),
         );
+        let is_port_block = matches!(entry.fault, Fault::PortBlock { .. });
         self.active.push(ActiveFault {
             entry,
             until,
@@ -376,27 +345,34 @@ impl<'a> Nemesis<'a> {
             cuts,
             id,
         });
-        if matches!(entry.fault, Fault::PortBlock { .. }) {
+        if is_port_block {
             self.apply_port_blocks();
         }
     }
 
-    /// Returns the target of a fault that hits one member, but does not count as impairing it.
-    fn unimpaired_target(&self, fault: Fault) -> Option<usize> {
-        match fault {
-            Fault::Reset(who)
-            | Fault::Overload { who, .. }
-            | Fault::ClockJump { who, .. }
-            | Fault::ClockDrift { who, .. }
-            | Fault::Partition(PartitionShape::ClientsOf(who)) => Some(self.cluster.resolve(who)),
-            _ => None,
+    /// Returns the members for a fault's record, which include those that it hits without impairing
+    /// them.
+    fn affected_members(&self, entry: &ScheduledFault, victims: &BTreeSet<usize>) -> Vec<usize> {
+        match entry.fault {
+            Fault::PowerLoss { .. } if entry.target == Target::Cluster => {
+                (0..self.cluster.hosts.len()).collect()
+            }
+            Fault::Reset {}
+            | Fault::Overload { .. }
+            | Fault::ClockJump { .. }
+            | Fault::ClockDrift { .. }
+            | Fault::Partition {
+                plane: Plane::Clients,
+                ..
+            } => Vec::from_iter(self.member_of(entry.target)),
+            _ => victims.iter().copied().collect(),
         }
     }
 
     /// Records the start of a fault in the history, and returns its ID.
     fn record_fault(
         &mut self,
-        kind: &str,
+        kind: FaultKind,
         members: Vec<usize>,
         nodes: Vec<String>,
         detail: String,
@@ -410,12 +386,11 @@ impl<'a> Nemesis<'a> {
         self.recorder.record(Record::Fault(history::FaultRecord {
             id,
             at,
-            kind: kind.into(),
             members,
             nodes,
             detail,
             outcome,
-            ..history::FaultRecord::default()
+            ..history::FaultRecord::new(kind)
         }));
         id
     }
@@ -433,114 +408,89 @@ impl<'a> Nemesis<'a> {
     /// Starts a fault, and returns whether that was possible.
     async fn start_fault(
         &mut self,
-        fault: &Fault,
+        entry: &ScheduledFault,
         victim: Option<usize>,
         cuts: &mut Vec<(NodeId, NodeId)>,
     ) -> bool {
-        let n = victim.unwrap_or(0);
+        if let Target::Node(node) = entry.target {
+            return self.start_node_fault(&entry.fault, node, cuts).await;
+        }
+        let member = victim.or(self.member_of(entry.target));
+        let n = member.unwrap_or(0);
+        if let Some(cut) = Cut::of(&entry.fault) {
+            *cuts = self.links_to_cut(cut, n);
+            self.set_cuts(cuts, true);
+            return true;
+        }
         let up = self.cluster.is_up(n);
-        let micros = |us: u32| Some((Duration::from_micros(200), Duration::from_micros(us.into())));
-        match *fault {
-            Fault::Crash(_) | Fault::PowerLoss { .. } | Fault::Stop(_) | Fault::Pause(_) if !up => {
+        match entry.fault {
+            Fault::PowerLoss { unsynced } if member.is_none() => {
+                let all: Vec<usize> = (0..self.cluster.hosts.len()).collect();
+                self.cluster.kill_members(&all, Some(unsynced)).await;
+            }
+            Fault::Crash {}
+            | Fault::PowerLoss { .. }
+            | Fault::Stop {}
+            | Fault::RollingRestart {}
+            | Fault::Pause {}
+            | Fault::Hang {}
+                if !up =>
+            {
                 return false;
             }
-            Fault::Hang(_) if !up || self.cluster.knobs.nodes == 0 => return false,
-            Fault::Hang(_) => self.for_each_process(&[n], |process| process.hang()),
-            Fault::NodeCopy(n) => return self.start_node_copy(usize::from(n)).await,
-            Fault::Crash(_) => self.cluster.kill_members(&[n], None).await,
-            Fault::PowerLoss { torn, .. } => self.cluster.kill_members(&[n], Some(torn)).await,
-            Fault::PowerLossAll { torn } => {
-                let all: Vec<usize> = (0..self.cluster.hosts.len()).collect();
-                self.cluster.kill_members(&all, Some(torn)).await;
-            }
-            Fault::Stop(_) => self.cluster.stop_member(n),
-            Fault::Pause(_) => self.for_each_process(&[n], |process| process.pause()),
-            Fault::Partition(shape) | Fault::Flapping { shape, .. } => {
-                *cuts = self.links_to_cut(shape, victim);
-                self.set_cuts(cuts, true);
-            }
-            Fault::DelayAll { most_us } => {
-                self.for_each_link(|net, a, b| net.set_delay(a, b, micros(most_us)))
-            }
-            Fault::DelayUpTo { most_us, .. } => {
-                self.for_each_link_of(n, |net, a, b| net.set_delay(a, b, micros(most_us)))
+            Fault::Hang {} if self.cluster.knobs.nodes == 0 => return false,
+            Fault::Hang {} => self.for_each_process(&[n], |process| process.hang()),
+            Fault::Crash {} => self.cluster.kill_members(&[n], None).await,
+            Fault::PowerLoss { unsynced } => self.cluster.kill_members(&[n], Some(unsynced)).await,
+            // A rolling restart is scheduled as one fault for each member.
+            Fault::Stop {} | Fault::RollingRestart {} => self.cluster.stop_member(n),
+            Fault::Pause {} => self.for_each_process(&[n], |process| process.pause()),
+            Fault::Delay { by, jitter, .. } => {
+                let by = by.unwrap_or(DEFAULT_SERVER_DELAY).0;
+                let bounds = Some((by.max(MIN_DELAY), (by + jitter.0).max(MIN_DELAY)));
+                self.for_each_link_of(member, |net, a, b| net.set_delay(a, b, bounds));
             }
             Fault::Loss {
-                loss, duplicate, ..
-            } => self.for_each_link_of(n, |net, a, b| net.set_loss(a, b, loss, duplicate)),
-            Fault::Delay {
-                least_us, most_us, ..
-            } => {
-                let bounds = Some((
-                    Duration::from_micros(least_us.into()),
-                    Duration::from_micros(most_us.into()),
-                ));
-                self.for_each_link_of(n, |net, a, b| net.set_delay(a, b, bounds));
-            }
-            Fault::LossAll { loss, duplicate } => {
-                self.for_each_link(|net, a, b| net.set_loss(a, b, loss, duplicate))
-            }
-            Fault::Reset(selector) => self
-                .cluster
-                .net
-                .reset(self.cluster.hosts[self.cluster.resolve(selector)].node),
-            Fault::DiskSlow { by_us, .. } => self
-                .cluster
-                .disk(n)
-                .set_latency(Duration::from_micros(by_us.into())),
-            Fault::FsyncEio(_) => self.cluster.disk(n).fail_syncs(1),
-            Fault::DiskFull(_) => self.cluster.disk(n).set_full(true),
-            Fault::Flush(selector) => self.cluster.flush(self.cluster.resolve(selector)),
-            Fault::ClockJump {
-                who: selector,
-                by_ms,
-            } => self.for_each_process(&[self.cluster.resolve(selector)], |process| {
-                process.jump_wall_clock(by_ms)
+                percent, duplicate, ..
+            } => self.for_each_link_of(member, |net, a, b| {
+                net.set_loss(a, b, percent.ppm(), duplicate.ppm());
             }),
-            Fault::ClockDrift { who: selector, ppm } => self
-                .for_each_process(&[self.cluster.resolve(selector)], |process| {
-                    process.set_drift(ppm)
-                }),
-            Fault::Transfer(selector) => return self.transfer_leadership(selector),
-            Fault::BitRot(_) => {
-                self.cluster
-                    .kill_members(&[n], Some(TornWrites::Nothing))
-                    .await;
+            Fault::Duplicate { percent } => {
+                self.for_each_link_of(member, |net, a, b| net.set_loss(a, b, 0, percent.ppm()));
+            }
+            Fault::Bandwidth { kbytes, .. } => self.for_each_link_of(member, |net, a, b| {
+                net.set_bandwidth(a, b, Some(u64::from(kbytes) * 1_000));
+            }),
+            Fault::Reset {} => self.cluster.net.reset(self.cluster.hosts[n].node),
+            // The blocked ports are derived from the active faults.
+            Fault::PortBlock { port, .. } => {
+                return port == Port::Peer || self.cluster.knobs.nodes > 0;
+            }
+            Fault::DiskSlow { by } => self.cluster.disk(n).set_latency(by.0),
+            Fault::DiskStall {} => self.cluster.disk(n).set_latency(Duration::MAX),
+            Fault::DiskFull {} => self.cluster.disk(n).set_full(true),
+            Fault::FsyncEio {} => self.cluster.disk(n).fail_syncs(1),
+            Fault::LyingFsync { .. } => self.cluster.disk(n).set_ignore_syncs(true),
+            Fault::BitRot {} => {
+                self.cluster.kill_members(&[n], Some(Unsynced::Drop)).await;
                 if !self.cluster.corrupt_wal(n) {
                     self.cluster.start_member(n);
                     return false;
                 }
             }
-            Fault::Compact => return self.compact(),
-            // The blocked ports are derived from the active faults.
-            Fault::PortBlock { port, .. } => {
-                return port == Port::Peer || self.cluster.knobs.nodes > 0;
+            Fault::ClockJump { ms } => self.for_each_process(&[n], |p| p.jump_wall_clock(ms)),
+            Fault::ClockDrift { ppm } => self.for_each_process(&[n], |p| p.set_drift(ppm)),
+            Fault::Overload { cpu_wait, .. } => {
+                let micros = cpu_wait
+                    .map_or(OVERLOAD_CPU_WAIT, |wait| wait.0)
+                    .as_micros();
+                self.cluster
+                    .set_max_cpu_wait(n, micros.try_into().unwrap_or(u32::MAX));
             }
-            Fault::AgentCrash(n)
-            | Fault::RuntimeCrash(n)
-            | Fault::NodeFreeze(n)
-            | Fault::NodePowerLoss(n)
-            | Fault::NodePartition(n) => {
-                if self.cluster.knobs.nodes == 0 {
-                    return false;
-                }
-                self.inject_node_fault(fault, usize::from(n % self.cluster.knobs.nodes), cuts)
-                    .await;
-            }
-            Fault::LyingFsync { .. } => self.cluster.disk(n).set_ignore_syncs(true),
-            Fault::DiskStall(_) => self.cluster.disk(n).set_latency(Duration::MAX),
-            Fault::Overload {
-                who: selector,
-                most_us,
-            } => self
-                .cluster
-                .set_max_cpu_wait(self.cluster.resolve(selector), most_us),
-            Fault::Bandwidth { kbytes, .. } => {
-                self.for_each_link_of(n, |net, a, b| {
-                    net.set_bandwidth(a, b, Some(u64::from(kbytes) * 1_000))
-                });
-            }
-            Fault::ReplaceMember(_) | Fault::RemoveMember(_) | Fault::AddMember(_) => return false,
+            Fault::Flush {} => self.cluster.flush(n),
+            Fault::Transfer {} => return self.transfer_leadership(n),
+            Fault::Compact {} => return self.compact(),
+            _ => unreachable!("the nemesis has no injector for {entry}"),
         }
         true
     }
@@ -552,7 +502,7 @@ impl<'a> Nemesis<'a> {
             .for_each(|process| action(process));
     }
 
-    fn transfer_leadership(&self, selector: MemberSelector) -> bool {
+    fn transfer_leadership(&self, to: usize) -> bool {
         let Some(leader) = self.cluster.leader() else {
             return false;
         };
@@ -561,7 +511,7 @@ impl<'a> Nemesis<'a> {
         else {
             return false;
         };
-        let Some(to) = self.cluster.hosts[self.cluster.resolve(selector)].member_id() else {
+        let Some(to) = self.cluster.hosts[to].member_id() else {
             return false;
         };
         process.spawn(async move { drop(member.consensus().transfer_leader(to).await) });

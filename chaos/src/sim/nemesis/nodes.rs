@@ -2,51 +2,52 @@
 
 use std::sync::Arc;
 
+use kontiki_experiment::fault::Fault;
+
 use super::Nemesis;
 use crate::history::{Header, Recorder};
 use crate::sim::kube;
 use crate::sim::runtime::trace::NodeId;
-use crate::sim::schedule::Fault;
+use crate::sim::schedule::Target;
 
 impl Nemesis<'_> {
     /// Returns the names of the nodes that a fault affects.
-    pub(super) fn affected_nodes(&self, fault: &Fault) -> Vec<String> {
-        match fault {
-            Fault::AgentCrash(n)
-            | Fault::RuntimeCrash(n)
-            | Fault::NodeFreeze(n)
-            | Fault::NodePowerLoss(n)
-            | Fault::NodeCopy(n)
-            | Fault::NodePartition(n) => kube::node::node_names(self.cluster.knobs.nodes)
-                .into_iter()
-                .nth(usize::from(n % self.cluster.knobs.nodes.max(1)))
-                .into_iter()
-                .collect(),
-            _ => Vec::new(),
-        }
+    pub(super) fn affected_nodes(&self, target: Target) -> Vec<String> {
+        let Target::Node(n) = target else {
+            return Vec::new();
+        };
+        let mut names = kube::node::node_names(self.cluster.knobs.nodes).into_iter();
+        Vec::from_iter(names.nth(usize::from(n % self.cluster.knobs.nodes.max(1))))
     }
 
-    pub(super) async fn inject_node_fault(
+    /// Starts a fault on a node, and returns whether that was possible.
+    pub(super) async fn start_node_fault(
         &mut self,
         fault: &Fault,
-        n: usize,
+        node: u8,
         cuts: &mut Vec<(NodeId, NodeId)>,
-    ) {
+    ) -> bool {
+        if matches!(fault, Fault::NodeCopy {}) {
+            return self.start_node_copy(node.into()).await;
+        }
+        let Some(n) = node.checked_rem(self.cluster.knobs.nodes).map(usize::from) else {
+            return false;
+        };
         let machines = Arc::clone(&self.cluster.machines);
         let mut machines = machines.lock().await;
         let machine = &mut machines[n];
         let leaked = match fault {
-            Fault::AgentCrash(_) => machine.kill_agent(&self.cluster.net).await,
-            Fault::NodePowerLoss(_) => machine.power_off(&self.cluster.net, &self.recorder).await,
-            Fault::RuntimeCrash(_) => {
+            Fault::AgentCrash {} => machine.kill_agent(&self.cluster.net).await,
+            Fault::PowerLoss { .. } => machine.power_off(&self.cluster.net, &self.recorder).await,
+            Fault::RuntimeCrash {} => {
                 machine.set_runtime_unavailable(true);
                 Ok(())
             }
-            Fault::NodeFreeze(_) => {
+            Fault::NodeFreeze {} => {
                 machine.set_frozen(true);
                 Ok(())
             }
-            _ => {
+            Fault::Partition { .. } => {
                 let agent = machine.node();
                 *cuts = self
                     .cluster
@@ -57,6 +58,7 @@ impl Nemesis<'_> {
                 self.set_cuts(cuts, true);
                 Ok(())
             }
+            _ => unreachable!("the nemesis has no injector for {} on a node", fault.name()),
         };
         if let Err(leaked) = leaked {
             self.cluster.oracle.report_violation(
@@ -67,10 +69,21 @@ impl Nemesis<'_> {
                 ),
             );
         }
+        true
     }
 
-    /// Starts a copy of a node, and returns whether that was possible.
-    pub(super) async fn start_node_copy(&mut self, n: usize) -> bool {
+    /// Ends a fault on a node that is not a partition.
+    pub(super) async fn end_node_fault(&mut self, fault: &Fault, n: usize) {
+        match fault {
+            Fault::NodeCopy {} => self.end_node_copy().await,
+            Fault::RuntimeCrash {} => self.heal_runtime(n).await,
+            _ => self.heal_node(n).await,
+        }
+    }
+
+    /// Starts a copy of a node, and returns whether that was possible. The copy must be refused, so
+    /// no other fault may be active.
+    async fn start_node_copy(&mut self, n: usize) -> bool {
         let machines = self.cluster.machines.lock().await;
         let Some(original) = machines.get(n).filter(|_| self.node_copy.is_none()) else {
             return false;
@@ -82,7 +95,7 @@ impl Nemesis<'_> {
     }
 
     /// Checks that the copy of a node has been refused, and powers it off.
-    pub(super) async fn end_node_copy(&mut self) {
+    async fn end_node_copy(&mut self) {
         let Some(mut copy) = self.node_copy.take() else {
             return;
         };
@@ -112,7 +125,7 @@ impl Nemesis<'_> {
     }
 
     /// Makes a node's container runtime available again.
-    pub(super) async fn heal_runtime(&mut self, n: usize) {
+    async fn heal_runtime(&mut self, n: usize) {
         let machines = self.cluster.machines.lock().await;
         if let Some(machine) = machines.get(n % machines.len().max(1)) {
             machine.set_runtime_unavailable(false);

@@ -5,13 +5,11 @@
 
 use std::time::Duration;
 
+use kontiki_experiment::fault::{self, Direction, Fault, Plane, Shape, TargetKind, name_in_plans};
+
 use super::workload::{Workload, Workloads};
-use super::{
-    Fault, Knobs, MemberSelector, PartitionShape, Schedule, ScheduledFault, TornWrites, Trigger,
-};
-use crate::catalogue::FaultInfo;
-use crate::plan::fault::{Direction, Fault as Planned, Plane, Shape as PlannedShape, Unsynced};
-use crate::plan::{Event, Mode, Plan, PlanError, PlanRng, Target};
+use super::{Cut, Knobs, Schedule, ScheduledFault, Target, Trigger};
+use crate::plan::{Event, Mode, Plan, PlanError, PlanRng, Target as Planned};
 
 /// How often an event-triggered entry is armed again.
 const REARM_INTERVAL: Duration = Duration::from_secs(5);
@@ -20,9 +18,6 @@ const REARM_INTERVAL: Duration = Duration::from_secs(5);
 /// member.
 const ROLLING_RESTART_DELAY: Duration = Duration::from_secs(3);
 
-/// Under overload, each task of a server may wait up to this many microseconds for a CPU.
-const OVERLOAD_CPU_WAIT_US: u32 = 100_000;
-
 /// The maximum number of store clients in a simulation.
 const MAX_CLIENTS: u16 = 64;
 
@@ -30,10 +25,6 @@ const NO_WITNESSES: &str = "the simulation has no witnesses; use `kontiki chaos 
 
 fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn micros(d: Duration) -> u32 {
-    u32::try_from(d.as_micros()).unwrap_or(u32::MAX)
 }
 
 /// Converts one entry of a plan's schedule.
@@ -48,194 +39,112 @@ impl EntryConverter<'_> {
     }
 
     /// Returns the members that a target selects, using the plan's own random generator.
-    fn target_members(
-        &self,
-        target: Target,
-        rng: &mut PlanRng,
-    ) -> Result<Vec<MemberSelector>, PlanError> {
+    fn target_members(&self, target: Planned, rng: &mut PlanRng) -> Result<Vec<Target>, PlanError> {
         let random_member = |rng: &mut PlanRng| {
             u8::try_from(rng.below(self.plan.topology.servers.into())).unwrap_or(0)
         };
         Ok(match target {
-            Target::Leader => vec![MemberSelector::Leader],
-            Target::Follower => vec![MemberSelector::Follower(random_member(rng))],
-            Target::AnyServer => vec![MemberSelector::Member(random_member(rng))],
-            Target::Server(n) => vec![MemberSelector::Member(n.saturating_sub(1))],
-            Target::Servers(count) => {
+            Planned::Leader => vec![Target::LEADER],
+            Planned::Follower => vec![Target::follower(random_member(rng))],
+            Planned::AnyServer => vec![Target::member(random_member(rng))],
+            Planned::Server(n) => vec![Target::member(n.saturating_sub(1))],
+            Planned::Servers(count) => {
                 let indexes: Vec<u8> = (0..self.plan.topology.servers).collect();
                 rng.choose(&indexes, count.into())
                     .into_iter()
-                    .map(MemberSelector::Member)
+                    .map(Target::member)
                     .collect()
             }
-            Target::AllServers => (0..self.plan.topology.servers)
-                .map(MemberSelector::Member)
+            Planned::AllServers => (0..self.plan.topology.servers)
+                .map(Target::member)
                 .collect(),
-            Target::Cluster => vec![MemberSelector::Leader],
-            Target::AnyNode | Target::Node(_) => {
+            Planned::Cluster => vec![Target::LEADER],
+            Planned::AnyNode | Planned::Node(_) => {
                 return Err(self.field_error("where", "this fault must target servers"));
             }
-            Target::Holder => {
+            Planned::Holder => {
                 let reason = "the simulation cannot target the holder; use `kontiki chaos real`";
                 return Err(self.field_error("where", reason));
             }
-            Target::Witness => return Err(self.field_error("where", NO_WITNESSES)),
+            Planned::Witness => return Err(self.field_error("where", NO_WITNESSES)),
         })
     }
 
-    fn target_node(&self, target: Target, rng: &mut PlanRng) -> Result<u8, PlanError> {
+    fn target_node(&self, target: Planned, rng: &mut PlanRng) -> Result<u8, PlanError> {
         match target {
-            Target::Node(n) => Ok(n.saturating_sub(1)),
-            Target::AnyNode | Target::AnyServer => {
+            Planned::Node(n) => Ok(n.saturating_sub(1)),
+            Planned::AnyNode | Planned::AnyServer => {
                 Ok(u8::try_from(rng.below(self.plan.topology.nodes.into())).unwrap_or(0))
             }
             _ => Err(self.field_error("where", "this fault must target nodes")),
         }
     }
 
-    fn partition(
-        &self,
-        shape: PlannedShape,
-        direction: Direction,
-        plane: Plane,
-        member: MemberSelector,
-    ) -> Result<Vec<Fault>, PlanError> {
-        let peers = match (shape, direction) {
-            (PlannedShape::Isolate, Direction::Both) => PartitionShape::Alone(member),
-            (PlannedShape::Isolate, Direction::In) => PartitionShape::Deaf(member),
-            (PlannedShape::Isolate, Direction::Out) => PartitionShape::Mute(member),
-            (PlannedShape::Bridge, Direction::Both) => PartitionShape::Bridge,
-            (PlannedShape::Halves, Direction::Both) if member == MemberSelector::Leader => {
-                PartitionShape::LeaderInMinority
-            }
-            (PlannedShape::Halves, Direction::Both) => {
+    /// Returns a cut from the peers, one from the clients, or both.
+    fn partition(&self, cut: Cut, member: Target) -> Result<Vec<(Fault, Target)>, PlanError> {
+        let target = match (cut.shape, cut.direction) {
+            (Shape::Isolate, _) => member,
+            (Shape::Halves, Direction::Both) if member == Target::LEADER => member,
+            (Shape::Halves, Direction::Both) => {
                 return Err(self.field_error(
                     "where",
                     "the simulation supports `halves` only around the leader; use `where: leader`",
                 ));
             }
-            (PlannedShape::Bridge | PlannedShape::Halves, _) => {
+            (_, Direction::Both) => Target::Cluster,
+            _ => {
                 return Err(self.field_error(
                     "fault.partition.direction",
                     "the simulation supports one-way partitions only with `isolate`",
                 ));
             }
         };
-        if plane != Plane::Peers && direction != Direction::Both {
+        if cut.plane != Plane::Peers && cut.direction != Direction::Both {
             return Err(self.field_error(
                 "fault.partition.plane",
                 "the simulation supports one-way partitions only between members; \
                  use `plane: peers`",
             ));
         }
-        Ok(match plane {
-            Plane::Peers => vec![Fault::Partition(peers)],
-            Plane::Clients => vec![Fault::Partition(PartitionShape::ClientsOf(member))],
-            Plane::All => vec![
-                Fault::Partition(peers),
-                Fault::Partition(PartitionShape::ClientsOf(member)),
-            ],
+        let peers = (Cut::of_peers(cut.shape, cut.direction).partition(), target);
+        let clients = (Cut::CLIENTS.partition(), member);
+        Ok(match cut.plane {
+            Plane::Peers => vec![peers],
+            Plane::Clients => vec![clients],
+            Plane::All => vec![peers, clients],
         })
     }
 
-    fn unsupported(&self, fault: &Planned) -> PlanError {
-        let FaultInfo {
-            name, limitation, ..
-        } = fault.info();
-        let reason = format!("the simulation does not support {name}: {limitation}");
-        self.field_error("fault", reason)
-    }
-
-    /// Returns the simulated faults that make up a planned fault.
+    /// Returns the fault once for each of its targets.
     fn faults(
         &self,
-        fault: &Planned,
-        target: Target,
+        fault: &Fault,
+        target: Planned,
         rng: &mut PlanRng,
-    ) -> Result<Vec<Fault>, PlanError> {
-        let mut on_node = |fault: fn(u8) -> Fault| Ok(vec![fault(self.target_node(target, rng)?)]);
-        let target = match *fault {
-            Planned::NodeFreeze {} => return on_node(Fault::NodeFreeze),
-            Planned::AgentCrash {} => return on_node(Fault::AgentCrash),
-            Planned::RuntimeCrash {} => return on_node(Fault::RuntimeCrash),
-            Planned::NodeCopy {} | Planned::NatReset {} => return Err(self.unsupported(fault)),
-            Planned::PowerLoss { unsynced } if target == Target::AllServers => {
-                let torn = torn_writes(unsynced);
-                return Ok(vec![Fault::PowerLossAll { torn }]);
+    ) -> Result<Vec<(Fault, Target)>, PlanError> {
+        let kind = fault.kind();
+        if !kind.supports(fault::Mode::Sim) {
+            let limitation = kind.info().limitation;
+            let reason = format!("the simulation does not support {kind}: {limitation}");
+            return Err(self.field_error("fault", reason));
+        }
+        let targets = match fault {
+            _ if kind.usual_target() == TargetKind::Node => {
+                vec![Target::Node(self.target_node(target, rng)?)]
             }
+            Fault::PowerLoss { .. } if target == Planned::AllServers => vec![Target::Cluster],
             // An overload by many clients affects all servers.
-            Planned::Overload { .. } => Target::AllServers,
-            _ => target,
+            Fault::Overload { .. } => self.target_members(Planned::AllServers, rng)?,
+            _ => self.target_members(target, rng)?,
         };
         let mut faults = Vec::new();
-        for member in self.target_members(target, rng)? {
-            faults.extend(self.member_faults(fault, member)?);
+        for target in targets {
+            match Cut::of(fault) {
+                Some(cut) => faults.extend(self.partition(cut, target)?),
+                None => faults.push((fault.clone(), target)),
+            }
         }
         Ok(faults)
-    }
-
-    fn member_faults(&self, fault: &Planned, who: MemberSelector) -> Result<Vec<Fault>, PlanError> {
-        let percentages = |loss: u8, duplicate: u8| Fault::Loss {
-            who,
-            loss: u32::from(loss) * 10_000,
-            duplicate: u32::from(duplicate) * 10_000,
-        };
-        let fault = match *fault {
-            Planned::Partition {
-                shape,
-                direction,
-                plane,
-            } => return self.partition(shape, direction, plane, who),
-            Planned::Crash {} => Fault::Crash(who),
-            Planned::Pause {} => Fault::Pause(who),
-            Planned::Hang {} => Fault::Hang(who),
-            Planned::Stop {} | Planned::RollingRestart {} => Fault::Stop(who),
-            Planned::Loss { percent } => percentages(percent, 0),
-            Planned::Duplicate { percent } => percentages(0, percent),
-            Planned::Delay { by, jitter } => Fault::Delay {
-                who,
-                least_us: micros(by.0),
-                most_us: micros(by.0 + jitter.0),
-            },
-            Planned::PowerLoss { unsynced } => Fault::PowerLoss {
-                who,
-                torn: torn_writes(unsynced),
-            },
-            Planned::FsyncEio {} => Fault::FsyncEio(who),
-            Planned::LyingFsync {} => Fault::LyingFsync {
-                who,
-                torn: TornWrites::Nothing,
-            },
-            Planned::DiskFull {} => Fault::DiskFull(who),
-            Planned::DiskSlow { by } => Fault::DiskSlow {
-                who,
-                by_us: micros(by.0),
-            },
-            Planned::BitRot {} => Fault::BitRot(who),
-            Planned::ClockJump { ms } => Fault::ClockJump { who, by_ms: ms },
-            Planned::ClockDrift { ppm } => Fault::ClockDrift { who, ppm },
-            Planned::DiskStall {} => Fault::DiskStall(who),
-            Planned::Bandwidth { kbytes } => Fault::Bandwidth { who, kbytes },
-            Planned::PortBlock { port, direction } => Fault::PortBlock {
-                who,
-                port,
-                direction,
-            },
-            Planned::ReplaceMember {} => Fault::ReplaceMember(who),
-            Planned::Overload { .. } => Fault::Overload {
-                who,
-                most_us: OVERLOAD_CPU_WAIT_US,
-            },
-            _ => return Err(self.unsupported(fault)),
-        };
-        Ok(vec![fault])
-    }
-}
-
-const fn torn_writes(unsynced: Unsynced) -> TornWrites {
-    match unsynced {
-        Unsynced::Drop => TornWrites::Nothing,
-        Unsynced::Torn => TornWrites::Sectors,
     }
 }
 
@@ -290,32 +199,24 @@ impl Schedule {
             let converter = EntryConverter { plan, index };
             let planned = &plan.schedule[index];
             let part_of = u16::try_from(index).ok();
-            for (position, fault) in
+            for (position, (fault, target)) in
                 (0..).zip(converter.faults(&planned.fault, planned.target, rng)?)
             {
                 let delay = match planned.fault {
-                    Planned::RollingRestart {} => (duration + ROLLING_RESTART_DELAY) * position,
+                    Fault::RollingRestart {} => (duration + ROLLING_RESTART_DELAY) * position,
                     _ => Duration::ZERO,
                 };
+                let end = at + delay + duration;
                 faults.push(ScheduledFault {
-                    at_ms: millis(at + delay),
                     on,
-                    fault,
-                    for_ms: millis(duration),
                     part_of,
+                    ..ScheduledFault::new(millis(at + delay), fault, target, millis(duration))
                 });
                 // The clock jumps back when the fault ends, as it does in real-process mode.
-                if let Fault::ClockJump { who: member, by_ms } = fault {
-                    let jump_back = Fault::ClockJump {
-                        who: member,
-                        by_ms: -by_ms,
-                    };
+                if let Fault::ClockJump { ms } = planned.fault {
                     faults.push(ScheduledFault {
-                        at_ms: millis(at + delay + duration),
-                        on: Trigger::Now,
-                        fault: jump_back,
-                        for_ms: 0,
                         part_of,
+                        ..ScheduledFault::new(millis(end), Fault::ClockJump { ms: -ms }, target, 0)
                     });
                 }
             }
@@ -343,7 +244,7 @@ impl Schedule {
                         "when.event",
                         format!(
                             "the simulation does not support the event {} yet",
-                            crate::plan::fault::name_in_plans(other)
+                            name_in_plans(other)
                         ),
                     ));
                 }
@@ -438,21 +339,7 @@ fn plan_knobs(plan: &Plan) -> Knobs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue;
     use crate::plan::builtin;
-
-    #[test]
-    fn simulated_plans_match_the_catalogue() {
-        let names = catalogue::MACHINE_FAULTS.iter().map(|info| info.name);
-        let converts = |name: &&str| {
-            let plan = &builtin::plan(name).unwrap();
-            let entry = &plan.schedule[0];
-            let converter = EntryConverter { plan, index: 0 };
-            let faults = converter.faults(&entry.fault, entry.target, &mut PlanRng::new(0, ""));
-            faults.is_ok_and(|faults| faults[0].name() == *name || *name == "rolling-restart")
-        };
-        catalogue::assert_mode_has(catalogue::Mode::Sim, names.filter(converts));
-    }
 
     #[test]
     fn builtin_plans_convert_or_name_the_unsupported_entry() {
@@ -466,6 +353,8 @@ mod tests {
                         "{name}"
                     );
                     assert_eq!(schedule, Schedule::from_plan(&plan).unwrap(), "{name}");
+                    let text = serde_json::to_string(&schedule).unwrap();
+                    assert_eq!(Schedule::parse(&text).unwrap(), schedule, "{name}");
                     assert!(
                         !schedule.faults.is_empty() || plan.schedule.is_empty(),
                         "{name}: the schedule has no faults"
@@ -488,13 +377,13 @@ mod tests {
         assert!(converted > 10, "only {converted} plans can be simulated");
     }
 
-    fn convert_entry(entry: &str) -> Result<Vec<Fault>, String> {
+    fn convert_entry(entry: &str) -> Result<Vec<String>, String> {
         let plan = Plan::parse(&format!(
             "name: x\ntopology: {{servers: 3, nodes: 2}}\nschedule: [{{{entry}}}]\nduration: 20s"
         ))
         .unwrap();
         Schedule::from_plan(&plan)
-            .map(|s| s.faults.iter().map(|e| e.fault).collect())
+            .map(|s| s.faults.iter().map(ToString::to_string).collect())
             .map_err(|e| e.to_string())
     }
 
@@ -503,18 +392,13 @@ mod tests {
         let at = "when: {at: 5s}, where: leader, for: 1s";
         assert_eq!(
             convert_entry(&format!("{at}, fault: crash")).unwrap(),
-            [Fault::Crash(MemberSelector::Leader)]
+            ["crash on the leader"]
         );
         let cut = convert_entry(&format!(
             "{at}, fault: {{partition: {{plane: peers, direction: in}}}}"
         ))
         .unwrap();
-        assert_eq!(
-            cut,
-            [Fault::Partition(PartitionShape::Deaf(
-                MemberSelector::Leader
-            ))]
-        );
+        assert_eq!(cut, ["partition on the leader (direction=in, plane=peers)"]);
         assert_eq!(
             convert_entry(&format!("{at}, fault: {{partition: {{}}}}"))
                 .unwrap()
@@ -523,27 +407,18 @@ mod tests {
             "one partition from peers and one from clients"
         );
         let jump = convert_entry(&format!("{at}, fault: {{clock-jump: {{ms: -500}}}}")).unwrap();
-        let jump_by = |by_ms| Fault::ClockJump {
-            who: MemberSelector::Leader,
-            by_ms,
-        };
+        let jump_by = |ms| format!("clock-jump on the leader (ms={ms})");
         assert_eq!(jump, [jump_by(-500), jump_by(500)]);
         let faults =
             convert_entry("when: {at: 5s}, where: all-servers, fault: rolling-restart, for: 1s")
                 .unwrap();
         assert_eq!(
             faults,
-            [0, 1, 2].map(|n| Fault::Stop(MemberSelector::Member(n)))
+            [0, 1, 2].map(|n| format!("rolling-restart on member {n}"))
         );
         let faults =
             convert_entry("when: {at: 5s}, where: cluster, fault: overload, for: 1s").unwrap();
-        assert_eq!(
-            faults,
-            [0, 1, 2].map(|n| Fault::Overload {
-                who: MemberSelector::Member(n),
-                most_us: OVERLOAD_CPU_WAIT_US
-            })
-        );
+        assert_eq!(faults, [0, 1, 2].map(|n| format!("overload on member {n}")));
         assert_eq!(
             convert_entry("when: {event: elected}, where: leader, fault: crash, for: 1s")
                 .unwrap()

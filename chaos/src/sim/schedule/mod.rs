@@ -1,31 +1,32 @@
 //! The schedule of a simulation run: its parameters and faults as data, generated from a seed or
 //! read from a file.
 //!
-//! Schedule files are a released format, so the serialized field and variant names must not change.
-//!
-//! - `fault`: the faults and their parameters.
-//! - `display`: describes faults in traces and reports.
+//! - `target`: what a fault hits.
+//! - `file`: reads schedule files.
 //! - [`workload`]: the names of the Kubernetes workloads that a run can include.
 //! - [`from_plan`]: converts a plan file, which also runs in real-process mode, to a schedule.
 //! - [`scenario`]: situations that random faults almost never produce.
 //! - [`shrink`]: minimizes a failing schedule.
 
-mod display;
-mod fault;
+mod file;
 pub mod from_plan;
 pub mod scenario;
 pub mod shrink;
+mod target;
 pub mod workload;
 
+use std::fmt;
 use std::time::Duration;
 
+use kontiki_experiment::duration::HumanDuration;
+use kontiki_experiment::fault::{Direction, Fault, JoinMode, Percent, Port, Shape, Unsynced};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
-pub use self::fault::{Fault, JoinMode, MemberSelector, PartitionShape, TornWrites};
 use self::scenario::Scenario;
+pub use self::target::{Cut, MemberSelector, Target};
 use self::workload::{Workload, Workloads};
 use super::runtime::rng::RngStream;
-use crate::plan::fault::{Direction, Port};
 
 /// The event that a fault waits for once its scheduled time has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,8 +43,8 @@ pub enum Trigger {
     Writing,
 }
 
-/// One fault with its timing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// One fault with its target and timing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledFault {
     /// The scheduled time, in milliseconds since the start of the run.
     pub at_ms: u64,
@@ -51,11 +52,48 @@ pub struct ScheduledFault {
     #[serde(default)]
     pub on: Trigger,
     pub fault: Fault,
+    #[serde(rename = "where")]
+    pub target: Target,
     /// The duration of the fault.
     pub for_ms: u64,
     /// The index in [`Schedule::names`] of the plan entry that this fault belongs to.
     #[serde(default, skip_serializing_if = "is_default")]
     pub part_of: Option<u16>,
+}
+
+impl ScheduledFault {
+    /// Returns a fault that waits for no trigger and belongs to no plan.
+    pub const fn new(at_ms: u64, fault: Fault, target: Target, for_ms: u64) -> Self {
+        Self {
+            at_ms,
+            on: Trigger::Now,
+            fault,
+            target,
+            for_ms,
+            part_of: None,
+        }
+    }
+}
+
+/// Reports group faults by this text, so it has every parameter that differs from its default.
+impl fmt::Display for ScheduledFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.fault.name();
+        let [all, defaults] = [json!(self.fault), json!(self.fault.kind().with_defaults())];
+        let mut parameters: Vec<_> = (all[name].as_object().into_iter().flatten())
+            .filter(|(key, value)| defaults[name][key] != **value)
+            .map(|(key, value)| match value {
+                Value::String(text) => format!("{key}={text}"),
+                value => format!("{key}={value}"),
+            })
+            .collect();
+        parameters.sort();
+        write!(f, "{name} on {}", self.target)?;
+        if !parameters.is_empty() {
+            write!(f, " ({})", parameters.join(", "))?;
+        }
+        Ok(())
+    }
 }
 
 /// The parameters of the members and their clients.
@@ -147,7 +185,7 @@ impl Schedule {
     /// Returns a fault's name for reports.
     pub fn fault_name(&self, entry: &ScheduledFault) -> String {
         let name = entry.part_of.and_then(|n| self.names.get(usize::from(n)));
-        name.cloned().unwrap_or_else(|| entry.fault.to_string())
+        name.cloned().unwrap_or_else(|| entry.to_string())
     }
 
     /// Generates the schedule for a seed in which only the store runs.
@@ -169,13 +207,11 @@ impl Schedule {
         let mut at_ms = rng.between(4_000, 12_000);
         while at_ms < self.run_ms {
             let for_ms = *rng.pick(&[2_000, 9_000, 14_000, 40_000]);
-            self.faults.push(ScheduledFault {
-                at_ms,
-                on: Trigger::Now,
-                fault: random_sickness(self.knobs.nodes > 0, &mut rng),
-                for_ms: rng.between(for_ms / 2, for_ms),
-                part_of: None,
-            });
+            let target = random_member(&mut rng);
+            let fault = random_sickness(self.knobs.nodes > 0, &mut rng);
+            let for_ms = rng.between(for_ms / 2, for_ms);
+            self.faults
+                .push(ScheduledFault::new(at_ms, fault, target, for_ms));
             at_ms += rng.between(4_000, 30_000);
         }
         self.faults.sort_by_key(|entry| entry.at_ms);
@@ -199,31 +235,12 @@ impl Schedule {
                 at_ms += rng.between(2_000, 8_000);
                 continue;
             }
-            let fault = random_fault(*rng.pick(&kinds), &mut rng);
-            let on = match fault {
-                Fault::PowerLoss { .. } if rng.chance(500_000) => Trigger::Writing,
-                Fault::Crash(_) | Fault::PowerLoss { .. } | Fault::Pause(_)
-                    if rng.chance(200_000) =>
-                {
-                    Trigger::VoteGranted
-                }
-                Fault::Crash(_)
-                | Fault::PowerLoss { .. }
-                | Fault::Pause(_)
-                | Fault::Partition(_)
-                    if rng.chance(200_000) =>
-                {
-                    Trigger::Elected
-                }
-                _ => Trigger::Now,
-            };
+            let (target, fault) = random_fault(*rng.pick(&kinds), &mut rng);
+            let on = random_trigger(&fault, target, &mut rng);
             let for_ms = *rng.pick(&[50, 400, 1_200, 2_500, 6_000, 9_000]);
             faults.push(ScheduledFault {
-                at_ms,
                 on,
-                fault,
-                for_ms: rng.between(for_ms / 2, for_ms),
-                part_of: None,
+                ..ScheduledFault::new(at_ms, fault, target, rng.between(for_ms / 2, for_ms))
             });
             at_ms += rng.between(gap / 4, gap * 2);
         }
@@ -269,20 +286,17 @@ impl Schedule {
         let at_ms = self.run_ms - MISSED_CHANGE_PERIOD_MS;
         self.faults
             .retain(|entry| entry.at_ms + entry.for_ms < at_ms);
-        let fault_at = |after, fault| ScheduledFault {
-            at_ms: at_ms + after,
-            on: Trigger::Now,
-            fault,
-            for_ms: MISSED_CHANGE_PERIOD_MS - 1_000,
-            part_of: None,
-        };
-        self.faults
-            .push(fault_at(0, Fault::RemoveMember(MemberSelector::Leader)));
-        // Partition the last follower, because the operator contacts the first member.
-        self.faults.push(fault_at(
-            20,
-            Fault::Partition(PartitionShape::Alone(MemberSelector::Follower(3))),
-        ));
+        let for_ms = MISSED_CHANGE_PERIOD_MS - 1_000;
+        self.faults.extend([
+            ScheduledFault::new(at_ms, Fault::RemoveMember {}, Target::LEADER, for_ms),
+            // Partition the last follower, because the operator contacts the first member.
+            ScheduledFault::new(
+                at_ms + 20,
+                Cut::ISOLATE.partition(),
+                Target::follower(3),
+                for_ms,
+            ),
+        ]);
     }
 }
 
@@ -329,29 +343,27 @@ impl Schedule {
         schedule.faults.retain(|_| rng.chance(keep_ppm));
         let mut at_ms = rng.between(3_000, 6_000);
         while at_ms < schedule.run_ms && nodes > 0 {
-            let node = u8::try_from(rng.below(nodes.into())).unwrap_or(0);
-            let server = MemberSelector::Follower(u8::try_from(rng.below(2)).unwrap_or(0));
-            let fault = match rng.below(9) {
-                0 | 1 => Fault::AgentCrash(node),
-                2 => Fault::NodeFreeze(node),
-                3 => Fault::NodePowerLoss(node),
-                4 => Fault::NodePartition(node),
+            let node = Target::Node(u8::try_from(rng.below(nodes.into())).unwrap_or(0));
+            let server = Target::follower(u8::try_from(rng.below(2)).unwrap_or(0));
+            let unsynced = Unsynced::Drop;
+            let (target, fault) = match rng.below(9) {
+                0 | 1 => (node, Fault::AgentCrash {}),
+                2 => (node, Fault::NodeFreeze {}),
+                3 => (node, Fault::PowerLoss { unsynced }),
+                4 => (node, Cut::NODE.partition()),
                 // Clients can still reach the server, whose state is stale.
-                5 => Fault::Partition(PartitionShape::Alone(server)),
+                5 => (server, Cut::ISOLATE.partition()),
                 // The server reloads its caches while objects keep changing.
-                6 => Fault::Crash(server),
-                7 => Fault::RuntimeCrash(node),
+                6 => (server, Fault::Crash {}),
+                7 => (node, Fault::RuntimeCrash {}),
                 // The leader's controllers resume long after others have taken over.
-                _ => Fault::Pause(MemberSelector::Leader),
+                _ => (Target::LEADER, Fault::Pause {}),
             };
             let for_ms = *rng.pick(&[300, 2_000, 9_000, 14_000, 36_000]);
-            schedule.faults.push(ScheduledFault {
-                at_ms,
-                on: Trigger::Now,
-                fault,
-                for_ms: rng.between(for_ms / 2, for_ms),
-                part_of: None,
-            });
+            let for_ms = rng.between(for_ms / 2, for_ms);
+            schedule
+                .faults
+                .push(ScheduledFault::new(at_ms, fault, target, for_ms));
             at_ms += rng.between(1_000, 9_000);
         }
         schedule.faults.sort_by_key(|entry| entry.at_ms);
@@ -396,114 +408,158 @@ const FAULT_KINDS: u64 = 26;
 /// The kind that needs a spare machine.
 const ADD_MEMBER_KIND: u64 = 25;
 
-fn random_member(rng: &mut RngStream) -> MemberSelector {
+fn random_member(rng: &mut RngStream) -> Target {
     match rng.below(4) {
-        0 | 1 => MemberSelector::Leader,
-        2 => MemberSelector::Follower(u8::try_from(rng.below(4)).unwrap_or(0)),
-        _ => MemberSelector::Member(u8::try_from(rng.below(5)).unwrap_or(0)),
+        0 | 1 => Target::LEADER,
+        2 => Target::follower(u8::try_from(rng.below(4)).unwrap_or(0)),
+        _ => Target::member(u8::try_from(rng.below(5)).unwrap_or(0)),
+    }
+}
+
+fn random_trigger(fault: &Fault, target: Target, rng: &mut RngStream) -> Trigger {
+    let is_power_loss = matches!(fault, Fault::PowerLoss { .. }) && target != Target::Cluster;
+    let stops_member = is_power_loss || matches!(fault, Fault::Crash {} | Fault::Pause {});
+    if is_power_loss && rng.chance(500_000) {
+        Trigger::Writing
+    } else if stops_member && rng.chance(200_000) {
+        Trigger::VoteGranted
+    } else if (stops_member || matches!(fault, Fault::Partition { .. })) && rng.chance(200_000) {
+        Trigger::Elected
+    } else {
+        Trigger::Now
     }
 }
 
 fn random_sickness(has_api: bool, rng: &mut RngStream) -> Fault {
-    let who = random_member(rng);
     let direction = *rng.pick(&[Direction::In, Direction::Out, Direction::Both]);
-    let block = |port| Fault::PortBlock {
-        who,
-        port,
-        direction,
-    };
+    let block = |port| Fault::PortBlock { port, direction };
     if has_api {
-        *rng.pick(&[Fault::Hang(who), block(Port::Api), block(Port::Peer)])
+        rng.pick(&[Fault::Hang {}, block(Port::Api), block(Port::Peer)])
+            .clone()
     } else {
         block(Port::Peer)
     }
 }
 
-fn random_torn_writes(rng: &mut RngStream) -> TornWrites {
-    *rng.pick(&[
-        TornWrites::Nothing,
-        TornWrites::Sectors,
-        TornWrites::Sectors,
-        TornWrites::Prefix,
-    ])
+fn random_power_loss(rng: &mut RngStream) -> Fault {
+    let unsynced = *rng.pick(&[
+        Unsynced::Drop,
+        Unsynced::Torn,
+        Unsynced::Torn,
+        Unsynced::Prefix,
+    ]);
+    Fault::PowerLoss { unsynced }
 }
 
-fn random_shape(rng: &mut RngStream) -> PartitionShape {
+fn random_cut(rng: &mut RngStream) -> (Target, Cut) {
+    let one_way = |direction| Cut::of_peers(Shape::Isolate, direction);
+    let split = |shape| Cut::of_peers(shape, Direction::Both);
     match rng.below(9) {
-        0 | 1 => PartitionShape::Alone(random_member(rng)),
-        2 => PartitionShape::Deaf(random_member(rng)),
-        3 => PartitionShape::Mute(random_member(rng)),
-        4 => PartitionShape::LeaderInMinority,
-        5 => PartitionShape::Bridge,
-        6 => PartitionShape::Ring,
-        7 => PartitionShape::Random,
-        _ => PartitionShape::ClientsOf(random_member(rng)),
+        0 | 1 => (random_member(rng), Cut::ISOLATE),
+        2 => (random_member(rng), one_way(Direction::In)),
+        3 => (random_member(rng), one_way(Direction::Out)),
+        4 => (Target::LEADER, split(Shape::Halves)),
+        5 => (Target::Cluster, split(Shape::Bridge)),
+        6 => (Target::Cluster, split(Shape::Ring)),
+        7 => (Target::Cluster, split(Shape::Random)),
+        _ => (random_member(rng), Cut::CLIENTS),
     }
 }
 
-fn random_fault(kind: u64, rng: &mut RngStream) -> Fault {
-    let micros = |rng: &mut RngStream| *rng.pick(&[5_000, 50_000, 200_000, 600_000]);
+fn random_latency(rng: &mut RngStream) -> HumanDuration {
+    HumanDuration::millis(*rng.pick(&[5, 50, 200, 600]))
+}
+
+fn random_delay(rng: &mut RngStream) -> Fault {
+    Fault::Delay {
+        by: Some(HumanDuration::default()),
+        jitter: random_latency(rng),
+        direction: Direction::Out,
+        peer: None,
+        ports: Vec::new(),
+    }
+}
+
+fn random_loss(rng: &mut RngStream) -> Fault {
+    Fault::Loss {
+        percent: Percent::from_ppm(*rng.pick(&[1_000, 30_000, 200_000])),
+        duplicate: Percent::whole(*rng.pick(&[0, 5, 30])),
+        direction: Direction::Both,
+        peer: None,
+        ports: Vec::new(),
+    }
+}
+
+fn random_bandwidth(rng: &mut RngStream) -> Fault {
+    Fault::Bandwidth {
+        kbytes: *rng.pick(&[4, 32, 256]),
+        direction: Direction::Both,
+        peer: None,
+        ports: Vec::new(),
+    }
+}
+
+fn random_overload(rng: &mut RngStream) -> Fault {
+    Fault::overload_of_cpu(HumanDuration::millis(*rng.pick(&[2, 20, 300])))
+}
+
+/// The numbers of the kinds, and the order of the draws, decide what each seed means.
+fn random_fault(kind: u64, rng: &mut RngStream) -> (Target, Fault) {
     match kind {
-        0 => Fault::Crash(random_member(rng)),
-        1 => Fault::PowerLoss {
-            who: random_member(rng),
-            torn: random_torn_writes(rng),
-        },
-        2 => Fault::PowerLossAll {
-            torn: random_torn_writes(rng),
-        },
-        3 => Fault::Stop(random_member(rng)),
-        4 => Fault::Pause(random_member(rng)),
-        5 => Fault::Partition(random_shape(rng)),
-        6 => Fault::Flapping {
-            shape: random_shape(rng),
-            every_ms: *rng.pick(&[80, 300, 900, 1_700]),
-        },
-        7 => Fault::DelayAll {
-            most_us: micros(rng),
-        },
-        8 => Fault::DelayUpTo {
-            who: random_member(rng),
-            most_us: micros(rng),
-        },
-        9 => Fault::LossAll {
-            loss: *rng.pick(&[1_000, 30_000, 200_000]),
-            duplicate: *rng.pick(&[0, 50_000, 300_000]),
-        },
-        10 => Fault::Reset(random_member(rng)),
-        11 => Fault::DiskSlow {
-            who: random_member(rng),
-            by_us: micros(rng),
-        },
-        12 => Fault::FsyncEio(random_member(rng)),
-        13 => Fault::DiskFull(random_member(rng)),
-        14 => Fault::Flush(random_member(rng)),
-        15 => {
-            let by_ms = *rng.pick(&[30_000, 3_600_000, 200]);
-            Fault::ClockJump {
-                who: random_member(rng),
-                by_ms: if rng.chance(500_000) { by_ms } else { -by_ms },
-            }
+        0 => (random_member(rng), Fault::Crash {}),
+        1 => (random_member(rng), random_power_loss(rng)),
+        2 => (Target::Cluster, random_power_loss(rng)),
+        3 => (random_member(rng), Fault::Stop {}),
+        4 => (random_member(rng), Fault::Pause {}),
+        5 => {
+            let (target, cut) = random_cut(rng);
+            (target, cut.partition())
         }
-        16 => Fault::ClockDrift {
-            who: random_member(rng),
-            ppm: *rng.pick(&[-200_000, -1_000, 1_000, 200_000]),
-        },
-        17 => Fault::Transfer(random_member(rng)),
-        18 => Fault::BitRot(random_member(rng)),
-        19 => Fault::Compact,
-        20 => Fault::DiskStall(random_member(rng)),
-        21 => Fault::Bandwidth {
-            who: random_member(rng),
-            kbytes: *rng.pick(&[4, 32, 256]),
-        },
-        22 => Fault::ReplaceMember(random_member(rng)),
-        23 => Fault::RemoveMember(random_member(rng)),
-        24 => Fault::Overload {
-            who: random_member(rng),
-            most_us: *rng.pick(&[2_000, 20_000, 300_000]),
-        },
-        _ => Fault::AddMember(*rng.pick(&[JoinMode::Learner, JoinMode::Promoted, JoinMode::Voter])),
+        6 => {
+            let (target, cut) = random_cut(rng);
+            let fault = Fault::Flapping {
+                shape: cut.shape,
+                plane: cut.plane,
+                direction: cut.direction,
+                every: HumanDuration::millis(*rng.pick(&[80, 300, 900, 1_700])),
+            };
+            (target, fault)
+        }
+        7 => (Target::Cluster, random_delay(rng)),
+        8 => (random_member(rng), random_delay(rng)),
+        9 => (Target::Cluster, random_loss(rng)),
+        10 => (random_member(rng), Fault::Reset {}),
+        11 => {
+            let target = random_member(rng);
+            let by = random_latency(rng);
+            (target, Fault::DiskSlow { by })
+        }
+        12 => (random_member(rng), Fault::FsyncEio {}),
+        13 => (random_member(rng), Fault::DiskFull {}),
+        14 => (random_member(rng), Fault::Flush {}),
+        15 => {
+            let ms = *rng.pick(&[30_000, 3_600_000, 200]);
+            let target = random_member(rng);
+            let ms = if rng.chance(500_000) { ms } else { -ms };
+            (target, Fault::ClockJump { ms })
+        }
+        16 => {
+            let target = random_member(rng);
+            let ppm = *rng.pick(&[-200_000, -1_000, 1_000, 200_000]);
+            (target, Fault::ClockDrift { ppm })
+        }
+        17 => (random_member(rng), Fault::Transfer {}),
+        18 => (random_member(rng), Fault::BitRot {}),
+        19 => (Target::Cluster, Fault::Compact {}),
+        20 => (random_member(rng), Fault::DiskStall {}),
+        21 => (random_member(rng), random_bandwidth(rng)),
+        22 => (random_member(rng), Fault::ReplaceMember {}),
+        23 => (random_member(rng), Fault::RemoveMember {}),
+        24 => (random_member(rng), random_overload(rng)),
+        _ => {
+            let join = *rng.pick(&[JoinMode::Learner, JoinMode::Promoted, JoinMode::Voter]);
+            (Target::Cluster, Fault::AddMember { join })
+        }
     }
 }
 
@@ -520,17 +576,19 @@ mod tests {
             assert_eq!(schedule, Schedule::from_seed(seed, time));
             assert!(schedule.faults.is_sorted_by_key(|entry| entry.at_ms));
             let text = serde_json::to_string(&schedule).unwrap();
-            assert_eq!(serde_json::from_str::<Schedule>(&text).unwrap(), schedule);
-            kinds.extend(schedule.faults.iter().map(|entry| entry.fault.kind()));
+            assert_eq!(Schedule::parse(&text).unwrap(), schedule);
+            let form = |entry: &ScheduledFault| {
+                let is_cut = Cut::of(&entry.fault).is_some();
+                (
+                    entry.fault.name(),
+                    !is_cut && entry.target == Target::Cluster,
+                )
+            };
+            kinds.extend(schedule.faults.iter().map(form));
         }
-        assert!(
-            kinds
-                .iter()
-                .all(|kind| crate::catalogue::find(kind).is_some())
-        );
-        assert!(kinds.remove("port-block"));
+        assert!(kinds.remove(&("port-block", false)));
         let mut faults = (0..50).flat_map(|seed| Schedule::with_nodes(seed * 8, time, 3).faults);
-        assert!(faults.any(|entry| matches!(entry.fault, Fault::Hang(_))));
+        assert!(faults.any(|entry| entry.fault == Fault::Hang {}));
         assert_eq!(
             kinds.len() as u64,
             FAULT_KINDS,
@@ -539,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_faults_have_distinct_names_from_the_catalogue() {
+    fn generated_faults_have_distinct_labels_that_start_with_their_name() {
         let mut faults_by_name = std::collections::BTreeMap::new();
         for seed in 0..100 {
             let schedule = Schedule::from_seed(seed, Duration::from_secs(60));
@@ -551,10 +609,8 @@ mod tests {
                 let name = schedule.fault_name(entry);
                 assert_eq!(name.split(' ').next(), Some(entry.fault.name()));
                 assert_eq!(name, name.to_lowercase());
-                assert_eq!(
-                    *faults_by_name.entry(name).or_insert(entry.fault),
-                    entry.fault
-                );
+                let form = (entry.fault.clone(), entry.target);
+                assert_eq!(*faults_by_name.entry(name).or_insert(form.clone()), form);
             }
         }
         assert!(faults_by_name.contains_key("crash on the leader"));

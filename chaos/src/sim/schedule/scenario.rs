@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use kontiki_experiment::fault::{Direction, Fault, Port};
+
 use super::workload::Workload;
-use super::{Fault, MemberSelector, PartitionShape, Schedule, ScheduledFault, Trigger};
-use crate::plan::fault::{Direction, Port};
+use super::{Cut, Schedule, ScheduledFault, Target};
 
 /// Shorter runs have no scenario.
 const MIN_TIME: Duration = Duration::from_secs(20);
@@ -68,28 +69,31 @@ impl Scenario {
 
     /// Adds the scenario to a schedule. `node` is the one that it hits, if any.
     pub(super) fn apply(self, schedule: &mut Schedule, node: u8) {
-        let block = |port| Fault::PortBlock {
-            who: MemberSelector::Leader,
-            port,
-            direction: Direction::In,
+        let on_leader = |fault| vec![ScheduledFault::new(8_000, fault, Target::LEADER, 12_000)];
+        let direction = Direction::In;
+        let block = |port| on_leader(Fault::PortBlock { port, direction });
+        let cut_off = |node, at_ms, for_ms| {
+            ScheduledFault::new(at_ms, Cut::NODE.partition(), Target::Node(node), for_ms)
         };
         let faults = match self {
             Self::Backups => return add_wrong_clocks(schedule),
-            Self::Failover => vec![fault_at(10_000, Fault::NodePartition(node), 24_000)],
-            Self::FalseAlarm => vec![fault_at(12_000, Fault::NodePartition(node), 24_000)],
-            Self::NodeDeleted => vec![fault_at(12_000, Fault::NodePartition(node), 78_000)],
-            Self::Hang => vec![fault_at(8_000, Fault::Hang(MemberSelector::Leader), 12_000)],
-            Self::ApiPort => vec![fault_at(8_000, block(Port::Api), 12_000)],
-            Self::PeerPort => vec![fault_at(8_000, block(Port::Peer), 12_000)],
-            Self::NodeCopy => vec![fault_at(10_000, Fault::NodeCopy(node), 10_000)],
+            Self::Failover => vec![cut_off(node, 10_000, 24_000)],
+            Self::FalseAlarm => vec![cut_off(node, 12_000, 24_000)],
+            Self::NodeDeleted => vec![cut_off(node, 12_000, 78_000)],
+            Self::Hang => on_leader(Fault::Hang {}),
+            Self::ApiPort => block(Port::Api),
+            Self::PeerPort => block(Port::Peer),
+            Self::NodeCopy => {
+                let target = Target::Node(node);
+                vec![ScheduledFault::new(
+                    10_000,
+                    Fault::NodeCopy {},
+                    target,
+                    10_000,
+                )]
+            }
             Self::FullDisruption => (0..schedule.knobs.nodes)
-                .map(|n| {
-                    fault_at(
-                        10_000,
-                        Fault::NodePartition(n),
-                        12_000 + 3_000 * u64::from(n % 3),
-                    )
-                })
+                .map(|n| cut_off(n, 10_000, 12_000 + 3_000 * u64::from(n % 3)))
                 .collect(),
         };
         let ends = faults.iter().map(|entry| entry.at_ms + entry.for_ms);
@@ -111,30 +115,19 @@ impl Scenario {
     }
 }
 
-const fn fault_at(at_ms: u64, fault: Fault, for_ms: u64) -> ScheduledFault {
-    ScheduledFault {
-        at_ms,
-        on: Trigger::Now,
-        fault,
-        for_ms,
-        part_of: None,
-    }
-}
-
 /// One leader has a wrong clock for 15 s. A second one gets it too, and is then partitioned.
 fn add_wrong_clocks(schedule: &mut Schedule) {
-    let by_ms = CLOCK_ERRORS_MS[(schedule.seed / 8 % 5) as usize];
-    let jump = |who, by_ms| Fault::ClockJump { who, by_ms };
-    let member = MemberSelector::Member((schedule.seed % 3) as u8);
-    let partition = Fault::Partition(PartitionShape::Alone(MemberSelector::Leader));
+    let ms = CLOCK_ERRORS_MS[(schedule.seed / 8 % 5) as usize];
+    let member = Target::member((schedule.seed % 3) as u8);
     let faults = [
-        (15_500, jump(member, by_ms)),
-        (16_000, Fault::Transfer(member)),
-        (30_500, jump(member, -by_ms)),
-        (38_500, jump(MemberSelector::Leader, by_ms)),
-        (46_000, partition),
+        (15_500, Fault::ClockJump { ms }, member),
+        (16_000, Fault::Transfer {}, member),
+        (30_500, Fault::ClockJump { ms: -ms }, member),
+        (38_500, Fault::ClockJump { ms }, Target::LEADER),
+        (46_000, Cut::ISOLATE.partition(), Target::LEADER),
     ];
-    let faults = faults.map(|(at_ms, fault)| fault_at(at_ms, fault, 6_000));
+    let faults =
+        faults.map(|(at_ms, fault, target)| ScheduledFault::new(at_ms, fault, target, 6_000));
     schedule.faults.extend(faults);
     schedule.faults.sort_by_key(|entry| entry.at_ms);
     schedule.run_ms = schedule.run_ms.max(60_000);

@@ -63,7 +63,7 @@ fn ddmin(schedule: &Schedule, still_fails: &mut impl FnMut(&Schedule) -> bool) -
                 .iter()
                 .enumerate()
                 .filter(|(i, _)| i / size != chunk)
-                .map(|(_, entry)| *entry)
+                .map(|(_, entry)| entry.clone())
                 .collect()
         };
         let chunks = faults.len().div_ceil(size);
@@ -94,7 +94,7 @@ mod tests {
             .map(|seed| Schedule::from_seed(seed, Duration::from_secs(60)))
             .find(|s| s.faults.len() > 30)
             .unwrap();
-        let culprits = [schedule.faults[3], schedule.faults[17]];
+        let culprits = [3, 17].map(|index| schedule.faults[index].clone());
         let fails = |s: &Schedule| culprits.iter().all(|entry| s.faults.contains(entry));
         let (minimal, attempts) = shrink(&schedule, fails);
         assert_eq!(minimal.faults, culprits);

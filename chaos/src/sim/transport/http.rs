@@ -13,13 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Body as HttpBody, Frame};
+use kontiki_experiment::fault::Port;
 use tokio::sync::{mpsc, oneshot};
 use tonic::body::Body;
 use tower::{Service, ServiceExt as _};
 
 use super::net::{DEAD_CONNECTION_TIMEOUT, DeliveryError, Endpoint, Net};
 use super::pipe::{Broken, Connection, Direction, Item, PipeSender, WireSize, pipe};
-use crate::plan::fault::Port;
 use crate::sim::runtime::rt::SimProcess;
 use crate::sim::runtime::trace::{NodeId, TraceEvent};
 

@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::net::PeerHandler;
+use kontiki_experiment::fault::Port;
 use kontiki_store::net::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::plan::fault::Port;
 use crate::sim::runtime::rng::RngStream;
 use crate::sim::runtime::rt::SimProcess;
 use crate::sim::runtime::trace::{NodeId, Trace, TraceEvent};

@@ -9,13 +9,13 @@ use kontiki_base::net::{
     NetError, PeerHandler, PeerNet, PeerReceiver, PeerRpc, PeerSender, PeerStream,
     PeerStreamHalves, Refusal,
 };
+use kontiki_experiment::fault::Port;
 use kontiki_machinery::hash::Fnv64;
 use kontiki_store::net::{CONNECT_TIMEOUT, requires_target_member, rpc_timeout};
 use tokio::sync::{mpsc, oneshot};
 
 use super::net::{DEAD_CONNECTION_TIMEOUT, DeliveryError, Endpoint, Net};
 use super::pipe::{Connection, Direction, Item, PipeSender, pipe};
-use crate::plan::fault::Port;
 use crate::sim::runtime::trace::{NodeId, TraceEvent};
 
 /// A callback for every answered vote request: `(voter, term, candidate, granted)`.

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use kontiki_base::limits;
+use kontiki_experiment::fault::Port;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::net::{DEAD_CONNECTION_TIMEOUT, Net};
-use crate::plan::fault::Port;
 use crate::sim::runtime::trace::{NodeId, TraceEvent};
 
 /// What the receiver gets: a message, or a final error if the stream broke.

@@ -1,4 +1,4 @@
-//! `pod-pause`: freezes containers. The kernel never thaws them by itself, so the holder first
+//! `pause`: freezes containers. The kernel never thaws them by itself, so the holder first
 //! records them in a file, from which the agent thaws them if the holder is killed.
 
 use std::io;

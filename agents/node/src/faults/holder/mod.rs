@@ -129,7 +129,7 @@ fn start(order: &Order) -> Result<Box<dyn Effect>> {
         .first()
         .context("the order names no process")?;
     Ok(match &order.lease.fault {
-        Fault::PodPause {} => Box::new(freezer::Pause::start(order)?),
+        Fault::Pause {} => Box::new(freezer::Pause::start(order)?),
         Fault::CpuPressure { workers } => Box::new(pressure::Cpu::start(process, *workers)?),
         Fault::MemoryPressure { size } => Box::new(pressure::Memory::start(process, size)?),
         Fault::VolumeFull { .. } => Box::new(volume::Full::start(process, order)?),

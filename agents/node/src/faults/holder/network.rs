@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use kontiki_base::env::Env as _;
-use kontiki_experiment::fault::{Direction, Fault, Traffic};
+use kontiki_experiment::fault::{DEFAULT_POD_DELAY, Direction, Fault, Traffic};
 use kontiki_experiment::lease::PodLease;
 use kontiki_experiment::rng::PlanRng;
 use kontiki_machinery::cidr::{self, IpFamily, IpNet};
@@ -31,12 +31,12 @@ fn run(program: &str, args: &[&str], input: &str) -> Result<String> {
 fn action(fault: &Fault, mark: u32) -> String {
     let count = "counter name hits";
     match fault {
-        Fault::PodLoss { percent, .. } => format!("numgen random mod 100 < {percent} {count} drop"),
+        Fault::Loss { percent, .. } => format!("numgen random mod 100 < {percent} {count} drop"),
         // The burst lets one packet pass that the kernel has not segmented yet.
-        Fault::PodBandwidth { kbytes, .. } => {
+        Fault::Bandwidth { kbytes, .. } => {
             format!("limit rate over {kbytes} kbytes/second burst 64 kbytes {count} drop")
         }
-        Fault::PodDelay { .. } => format!("{count} meta mark set {mark}"),
+        Fault::Delay { .. } => format!("{count} meta mark set {mark}"),
         _ => format!("{count} drop"),
     }
 }
@@ -135,7 +135,8 @@ impl Rules {
         let mut rules = Self { table, delay: None };
         let text = ruleset(&rules.table, traffic, &action(&order.lease.fault, mark));
         run("nft", &["-f", "-"], &text)?;
-        if let Fault::PodDelay { by, jitter, .. } = order.lease.fault {
+        if let Fault::Delay { by, jitter, .. } = order.lease.fault {
+            let by = by.unwrap_or(DEFAULT_POD_DELAY);
             let started = Delay::start(queue, by.0, jitter.0).and_then(|delay| {
                 rules
                     .delay

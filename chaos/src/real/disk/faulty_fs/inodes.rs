@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 
+use kontiki_experiment::fault::Unsynced;
+
 use crate::plan::PlanRng;
-use crate::plan::fault::Unsynced;
 
 pub(super) const ROOT_INODE: u64 = 1;
 

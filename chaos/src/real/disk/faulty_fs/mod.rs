@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use fuser::{BackgroundSession, MountOption, SessionACL};
 use inodes::InodeTable;
+use kontiki_experiment::fault::Unsynced;
 use parking_lot::{Condvar, Mutex};
 
 use crate::plan::PlanRng;
-use crate::plan::fault::Unsynced;
 
 /// Number of threads that serve FUSE requests. One thread sleeping in a slow `fsync` must not block
 /// other requests.

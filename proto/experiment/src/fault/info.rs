@@ -1,13 +1,11 @@
-//! What the catalogue records about a fault.
+//! What a fault's definition says about it, apart from its parameters.
 
 use serde::Serialize;
 
-/// One fault.
+/// The properties of one fault.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct FaultInfo {
     pub name: &'static str,
-    /// Names that released flags, files and JSON output have for this fault, or for one form of it.
-    pub aliases: &'static [&'static str],
     pub description: &'static str,
     /// What the fault can hit, with its usual target first.
     pub targets: &'static [TargetKind],
@@ -15,6 +13,8 @@ pub struct FaultInfo {
     /// Why a plan can use the fault in only one of [`Mode::Real`] and [`Mode::Sim`].
     #[serde(skip)]
     pub limitation: &'static str,
+    #[serde(skip)]
+    pub effects: &'static [Effect],
     #[serde(skip)]
     pub damage: Damage,
     /// How real-process mode injects the fault into a machine.
@@ -28,31 +28,30 @@ pub struct FaultInfo {
     pub proof: &'static str,
     #[serde(skip)]
     pub prerequisites: &'static [Prerequisite],
+    /// Which component injects the fault in an experiment.
+    #[serde(skip)]
+    pub injector: Option<Injector>,
+    /// What an experiment counts as proof of the fault's effect.
+    #[serde(skip)]
+    pub hits: &'static str,
 }
 
-pub(super) const DEFAULTS: FaultInfo = FaultInfo {
-    name: "",
-    aliases: &[],
-    description: "",
-    targets: &[TargetKind::Server],
-    modes: &[],
-    limitation: "",
-    damage: Damage::None,
-    injection: "",
-    healing: "",
-    proof: "",
-    prerequisites: &[],
-};
-
 impl FaultInfo {
-    /// Returns the name and the aliases.
-    pub fn names(&self) -> impl Iterator<Item = &'static str> {
-        std::iter::once(self.name).chain(self.aliases.iter().copied())
-    }
-
-    pub fn supports(&self, mode: Mode) -> bool {
-        self.modes.contains(&mode)
-    }
+    pub(super) const EMPTY: Self = Self {
+        name: "",
+        description: "",
+        targets: &[],
+        modes: &[],
+        limitation: "",
+        effects: &[],
+        damage: Damage::None,
+        injection: "",
+        healing: "",
+        proof: "",
+        prerequisites: &[],
+        injector: None,
+        hits: "",
+    };
 }
 
 /// The kind of target that a fault applies to.
@@ -90,6 +89,23 @@ pub const MODES: [(Mode, &str); 6] = [
     (Mode::Operator, "`kontiki chaos operator`"),
     (Mode::External, "`kontiki chaos real --target --allow`, in an existing cluster"),
 ];
+
+/// A property of a fault that plans and injectors must allow for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// An affected server may be unable to vote or respond in time, so it counts against the budget.
+    ImpairsServer,
+    /// The target keeps running, but cannot do all of its work or has a rival. The fault's built-in
+    /// plan has the checks `service` and `honest-status`.
+    LeavesSick,
+    /// An affected server may, or even should, exit on its own.
+    MayExit,
+    /// The fault breaks an assumption that every consensus protocol makes about disks. Only
+    /// `beyond-model` plans may use it.
+    BeyondModel,
+    /// The fault happens once, and so has no duration.
+    Instant,
+}
 
 /// The worst that a fault may do to a server or an agent. The checkers must allow for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,4 +145,15 @@ impl Prerequisite {
             }
         }
     }
+}
+
+/// Which component injects a fault of an experiment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Injector {
+    /// Whoever runs the experiment, through the Kubernetes API.
+    Runner,
+    /// The agent on the pod's node.
+    Node,
+    /// Every API server.
+    Server,
 }

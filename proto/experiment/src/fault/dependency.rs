@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::parameters::name_in_plans;
+
 /// Something outside the cluster that a server calls or writes to.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
@@ -80,7 +82,7 @@ impl Dependency {
     ];
 
     pub fn name(self) -> String {
-        super::name_in_plans(self)
+        name_in_plans(self)
     }
 
     pub const fn is_file(self) -> bool {
