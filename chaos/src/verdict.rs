@@ -226,7 +226,7 @@ impl Findings {
             || plan.workload.required_checks().any(|name| name == check)
             || plan.topology.floating_address && check == crate::check::users::one_owner::NAME;
         if is_required {
-            let reason = check::counters::describe_missing(missing);
+            let reason = check::describe_missing(missing);
             self.vacuous.push(format!("{check} {reason}"));
         } else {
             self.unexercised.push(check);

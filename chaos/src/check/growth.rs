@@ -27,7 +27,7 @@ const MIN_SAMPLES_PER_QUARTER: usize = 10;
 
 const MIB: u64 = 1 << 20;
 
-const COMPLETE: &str = "second half in which every curve could be judged";
+const COMPLETE: &str = "second half with enough samples of every usage series";
 const RENEWED: &str = "second half in which every certificate was renewed";
 
 /// One measured value.
@@ -75,9 +75,9 @@ pub fn check(history: &History) -> Outcome {
         let judged = check_curve(*resource, machine, curve, from, &mut tally);
         let is_covered = judged * 2 > until - from;
         tally.count(if is_covered {
-            "curves"
+            "usage series"
         } else {
-            "curves with too few samples or too many restarts"
+            "usage series with too few samples or too many restarts"
         });
         is_complete &= is_covered;
     }

@@ -11,10 +11,8 @@
 //! - `minority`: which faults leave a healthy majority of the servers.
 //! - [`growth`]: the check for leaks in a soak run.
 //! - `harness`: which of its own checks the harness has run.
-//! - [`counters`]: the labels of the coverage counters.
 //! - `table`: the list of all checks and rules.
 
-pub mod counters;
 pub mod growth;
 mod harness;
 pub mod kube;
@@ -121,14 +119,18 @@ pub enum Verdict {
     Vacuous(Vec<&'static str>),
 }
 
+/// Explains why a check is vacuous, given its required counters that are zero.
+pub fn describe_missing(counters: &[&str]) -> String {
+    format!("saw no {}", counters.join(", no "))
+}
+
 /// The verdict of one check, with its coverage counters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Outcome {
     /// The name of the check.
     pub check: &'static str,
     pub verdict: Verdict,
-    /// How often the check observed each kind of situation. The keys appear in JSON output.
-    /// Other output uses [`counters::label`].
+    /// How often the check observed each kind of situation. A key reads well after a number.
     pub counts: BTreeMap<&'static str, u64>,
 }
 

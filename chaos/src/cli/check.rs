@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::Args;
 
-use crate::check::{Outcome, Verdict, counters, run_checks_if_finished};
+use crate::check::{Outcome, Verdict, run_checks_if_finished};
 use crate::history::History;
 use crate::report::data::ReportData;
 use crate::report::files;
@@ -122,7 +122,7 @@ fn format_outcomes(outcomes: &[Outcome], excluded: &[String]) -> String {
         let counts: Vec<String> = outcome
             .counts
             .iter()
-            .map(|(key, count)| format!("{count} {}", counters::label(key)))
+            .map(|(key, count)| format!("{count} {key}"))
             .collect();
         let label = match &outcome.verdict {
             Verdict::Pass => "pass",
@@ -216,21 +216,5 @@ mod tests {
             })
             .is_err()
         );
-    }
-
-    #[test]
-    fn counters_are_printed_with_labels_and_serialized_with_keys() {
-        let mut tally = crate::check::Tally::default();
-        tally.add("cuts", 2);
-        tally.add("events", 3);
-        let outcome = tally.finish("K30", &[]);
-        assert_eq!(serde_json::json!(outcome)["counts"]["cuts"], 2);
-        let outcomes = [outcome];
-        assert_eq!(
-            format_outcomes(&outcomes, &["K30".into()]),
-            "excluded K30\n"
-        );
-        let text = format_outcomes(&outcomes, &[]);
-        assert!(text.ends_with(" 2 disconnects, 3 events\n"), "{text}");
     }
 }

@@ -408,7 +408,7 @@ fn check_row(
                 Verdict::Pass => "pass",
                 Verdict::Fail(_) => "fail",
                 Verdict::Vacuous(missing) => {
-                    row.reason = check::counters::describe_missing(missing);
+                    row.reason = check::describe_missing(missing);
                     "vacuous"
                 }
             };

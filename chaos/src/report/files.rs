@@ -6,14 +6,11 @@ use std::path::Path;
 use super::data::{COVERAGE_CHECK, CheckRow, ReportData};
 use super::html;
 use super::junit::{Case, Status, Suite};
-use crate::check::{Outcome, counters, run_checks};
+use crate::check::{Outcome, run_checks};
 use crate::history::History;
 use crate::history::file::HISTORY_FILE;
 
 const SCRIPT: &str = include_str!("run.js");
-
-/// The text in the script that is replaced with [`counters::LABELS`].
-const LABELS_PLACEHOLDER: &str = "/*LABELS*/null";
 
 /// Name of the HTML report in a run's directory.
 pub const HTML_FILE: &str = "report.html";
@@ -59,8 +56,7 @@ pub fn write_history_and_reports(dir: &Path, history: &History) -> io::Result<()
 }
 
 pub fn render_html(data: &ReportData) -> String {
-    let labels = serde_json::json!(counters::LABELS).to_string();
-    html::render(&SCRIPT.replacen(LABELS_PLACEHOLDER, &labels, 1), data)
+    html::render(SCRIPT, data)
 }
 
 /// Renders the JUnit report. A failed check is a failure, and a vacuous check is skipped. A run

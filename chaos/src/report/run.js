@@ -179,10 +179,9 @@ function drawUsage() {
 }
 
 function checks() {
-  const counterLabels = new Map(/*LABELS*/null);
   const word = { pass: "passed", fail: "failed", vacuous: "not exercised", none: "not run" };
   const row = c => el("tr", { class: c.verdict }, el("td", { class: "tag" }, word[c.verdict]), el("td", { class: "name" }, c.name), el("td", {}, c.predicate),
-    el("td", { class: "dim" }, Object.entries(c.counts).filter(([, n]) => n).map(([key, n]) => `${number(n)} ${counterLabels.get(key) ?? key}`).join(", "), c.why ? el("div", {}, c.why) : null));
+    el("td", { class: "dim" }, Object.entries(c.counts).filter(([, n]) => n).map(([key, n]) => `${number(n)} ${key}`).join(", "), c.why ? el("div", {}, c.why) : null));
   const table = all => el("table", { class: "checks" }, el("tr", {}, ["", "check", "property", "evidence"].map(words => el("th", {}, words))), all.map(row));
   const judged = DATA.checks.filter(c => c.verdict === "pass" || c.verdict === "fail").sort((a, b) => (b.verdict === "fail") - (a.verdict === "fail")), others = DATA.checks.filter(c => !judged.includes(c));
   main.append(el("h2", {}, "Checks"), table(judged));

@@ -73,7 +73,7 @@ pub fn check_pod_security(history: &History) -> Outcome {
         )
     };
     tally.add(
-        "guarded namespaces",
+        "Namespace versions that enforce Pod Security",
         object_changes(history, "/registry/namespaces/")
             .iter()
             .filter_map(|s| s.after.as_deref())
@@ -99,7 +99,13 @@ pub fn check_pod_security(history: &History) -> Outcome {
             tally.fail(Violation::new("K19", detail).revision(change.revision));
         }
     }
-    tally.finish("K19", &["guarded namespaces", "privileged pods"])
+    tally.finish(
+        "K19",
+        &[
+            "Namespace versions that enforce Pod Security",
+            "privileged pods",
+        ],
+    )
 }
 
 fn is_privileged(pod: &Value) -> bool {

@@ -134,7 +134,7 @@ pub fn check(history: &History) -> Outcome {
     }
     tally.finish(
         "K2",
-        &["bindings", "bindings to nodes that say what they offer"],
+        &["bindings", "bindings to nodes with allocatable resources"],
     )
 }
 
@@ -169,7 +169,7 @@ fn check_fit(
     else {
         return;
     };
-    tally.count("bindings to nodes that say what they offer");
+    tally.count("bindings to nodes with allocatable resources");
     for (resource, amount) in allocatable {
         let Some(available) = parse_milli_quantity(amount) else {
             continue;

@@ -17,7 +17,7 @@ use crate::history::History;
 pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
     if has_settled(history) {
-        tally.count("calm ends");
+        tally.count("fault-free period at the end");
         let pods: Vec<Arc<Value>> = final_objects(history, "/registry/pods/")
             .into_values()
             .filter(|pod| !is_deleting(pod) && !is_terminal(pod))
@@ -66,7 +66,13 @@ pub fn check(history: &History) -> Outcome {
             );
         }
     }
-    tally.finish("K4", &["calm ends", "controllers at the end"])
+    tally.finish(
+        "K4",
+        &[
+            "fault-free period at the end",
+            "workload statuses at the end",
+        ],
+    )
 }
 
 fn fail(kind: &str, object: &Value, problem: String, tally: &mut Tally) {
@@ -83,7 +89,7 @@ fn check_status(kind: &str, object: &Value, fields: &[(&str, i64)], tally: &mut 
     if is_deleting(object) {
         return;
     }
-    tally.count("controllers at the end");
+    tally.count("workload statuses at the end");
     let generation = int_at(object, "/metadata/generation").unwrap_or(0);
     let observed_generation = int_at(object, "/status/observedGeneration").unwrap_or(0);
     if observed_generation != generation {

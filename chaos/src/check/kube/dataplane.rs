@@ -263,7 +263,7 @@ pub fn check_dns(history: &History) -> Outcome {
         }
     }
     for (node, resolved) in nodes.into_iter().filter(|_| has_settled(history)) {
-        tally.count("name servers at the end");
+        tally.count("DNS servers at the end");
         if resolved != expected {
             tally.fail(Violation::new(
                 "K22",
@@ -271,7 +271,7 @@ pub fn check_dns(history: &History) -> Outcome {
             ));
         }
     }
-    tally.finish("K22", &["name servers at the end"])
+    tally.finish("K22", &["DNS servers at the end"])
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ pub fn check(history: &History) -> Outcome {
         let claim_count =
             array_at(pod, "/spec/resourceClaims").len() + usize::from(has_extended_claim);
         if claim_count > 0 {
-            tally.count("pods with claims");
+            tally.count("pods with ResourceClaims");
             if claims
                 .at(change.revision)
                 .filter(|claim| {
@@ -136,7 +136,7 @@ pub fn check(history: &History) -> Outcome {
             }
         }
     }
-    tally.finish("K24", &["pods with claims"])
+    tally.finish("K24", &["pods with ResourceClaims"])
 }
 
 #[cfg(test)]

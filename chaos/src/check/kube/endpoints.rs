@@ -105,7 +105,7 @@ pub fn check(history: &History) -> Outcome {
         for (_, stopped, node_failed, node) in
             runs.iter().filter(|(_, until, ..)| *until != Nanos::MAX)
         {
-            tally.count("ends of containers behind an endpoint");
+            tally.count("exits of containers behind an endpoint");
             let suspected_at = stopped.saturating_add(8 * SECOND);
             let faults = recent_faults(history, suspected_at);
             let failed = Vec::from_iter(faults.flat_map(|f| &f.nodes).map(String::as_str));
@@ -151,7 +151,7 @@ pub fn check(history: &History) -> Outcome {
             }
         }
     }
-    tally.finish("K8", &["ends of containers behind an endpoint"])
+    tally.finish("K8", &["exits of containers behind an endpoint"])
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub fn check(history: &History) -> Outcome {
         let before = pair[0];
         let after = pair[1];
         if after.term > before.term {
-            tally.count("changes of leader between writes");
+            tally.count("leader changes between writes");
         }
         if after.term < before.term {
             let detail = format!(
@@ -28,10 +28,10 @@ pub fn check(history: &History) -> Outcome {
             );
         }
     }
-    tally.add("writes of controllers", history.fenced_writes.len());
+    tally.add("controller writes", history.fenced_writes.len());
     tally.finish(
         "K12",
-        &["writes of controllers", "changes of leader between writes"],
+        &["controller writes", "leader changes between writes"],
     )
 }
 

@@ -85,12 +85,12 @@ pub fn check(history: &History) -> Outcome {
             ));
         }
         tally.count(if spec_changed {
-            "changes of a spec"
+            "spec changes"
         } else {
-            "updates that leave the spec alone"
+            "updates without a spec change"
         });
     }
-    tally.finish("K10", &["updates that leave the spec alone"])
+    tally.finish("K10", &["updates without a spec change"])
 }
 
 /// Returns the annotations other than the Deployment controller's revision annotation.

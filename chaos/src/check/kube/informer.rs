@@ -84,7 +84,7 @@ impl InformerCache {
                 self.advance(*revision, record, tally);
                 self.compare_with_store(record, log, tally);
             }
-            ApiFrame::Gone => tally.count("histories that were gone"),
+            ApiFrame::Gone => tally.count("410 Gone responses"),
             ApiFrame::Closed | ApiFrame::ClientDisconnected => {}
         }
     }

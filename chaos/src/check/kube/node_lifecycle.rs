@@ -39,7 +39,7 @@ pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
     let times = RevisionTimes::new(history);
     for change in object_changes(history, NODES_PREFIX) {
-        tally.count("changes of nodes");
+        tally.count("Node changes");
         let Some((_, node)) = change
             .as_update()
             .filter(|(before, after)| !is_silent(before) && is_silent(after))
@@ -71,7 +71,7 @@ pub fn check(history: &History) -> Outcome {
     }
     check_taint_evictions(history, &times, &mut tally);
     check_full_disruption(history, &times, &mut tally);
-    tally.finish("K14", &["changes of nodes"])
+    tally.finish("K14", &["Node changes"])
 }
 
 /// Returns whether the node's condition `Ready` is `Unknown`.

@@ -11,7 +11,7 @@ use crate::history::{History, Nanos};
 pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
     if has_settled(history) {
-        tally.count("calm ends");
+        tally.count("fault-free period at the end");
         let objects = final_objects(history, "/registry/");
         let uids: BTreeSet<&str> = objects.values().map(|object| uid(object)).collect();
         let namespaces: BTreeSet<&str> = objects
@@ -55,7 +55,7 @@ pub fn check(history: &History) -> Outcome {
             }
         }
     }
-    tally.finish("K5", &["calm ends", "owned objects"])
+    tally.finish("K5", &["fault-free period at the end", "owned objects"])
 }
 
 #[cfg(test)]

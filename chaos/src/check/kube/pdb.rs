@@ -42,7 +42,7 @@ pub fn check(history: &History) -> Outcome {
             let Some(min_available) = int_at(pdb, "/spec/minAvailable") else {
                 continue;
             };
-            tally.count("evictions under a budget");
+            tally.count("evictions under a PodDisruptionBudget");
             let recent_pods = pods
                 .change_revisions(
                     oldest_cached_revision(history, &times, change.revision)..=change.revision,
@@ -69,7 +69,7 @@ pub fn check(history: &History) -> Outcome {
             }
         }
     }
-    tally.finish("K7", &["evictions under a budget"])
+    tally.finish("K7", &["evictions under a PodDisruptionBudget"])
 }
 
 #[cfg(test)]

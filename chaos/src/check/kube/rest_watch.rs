@@ -51,12 +51,15 @@ pub fn check(history: &History) -> Outcome {
             }
             ApiFrame::Bookmark { revision } => report_lost(pending, *revision, record, &mut tally),
             ApiFrame::ClientDisconnected => {
-                tally.count("cuts");
+                tally.count("disconnects");
                 resuming.insert(record.session);
                 let is_mid_transaction = pending
                     .first()
                     .is_some_and(|(next, _)| last_event.get(&record.session) == Some(next));
-                tally.add("cuts inside a transaction", usize::from(is_mid_transaction));
+                tally.add(
+                    "disconnects inside a transaction",
+                    usize::from(is_mid_transaction),
+                );
             }
             ApiFrame::Gone | ApiFrame::Closed => {}
         }

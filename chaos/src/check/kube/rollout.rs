@@ -72,7 +72,7 @@ pub fn check(history: &History) -> Outcome {
             else {
                 continue;
             };
-            tally.count("ReplicaSets told to grow");
+            tally.count("ReplicaSet scale-ups");
             let limit = limits
                 .iter()
                 .filter(|(generation, _)| generation >= observed_generation)
@@ -95,7 +95,7 @@ pub fn check(history: &History) -> Outcome {
             }
         }
     }
-    tally.finish("K13", &["ReplicaSets told to grow"])
+    tally.finish("K13", &["ReplicaSet scale-ups"])
 }
 
 #[cfg(test)]

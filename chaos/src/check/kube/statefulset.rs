@@ -36,7 +36,7 @@ pub fn check(history: &History) -> Outcome {
     let mut by_name: BTreeMap<&str, Vec<ContainerRun<'_>>> = BTreeMap::new();
     for run in unfrozen_container_runs(history) {
         if let Some(name) = names_by_uid.get(run.uid) {
-            tally.count("containers with an identity");
+            tally.count("StatefulSet containers");
             by_name.entry(name).or_default().push(run);
         }
     }
@@ -63,7 +63,7 @@ pub fn check(history: &History) -> Outcome {
             }
         }
     }
-    tally.finish("K3", &["containers with an identity"])
+    tally.finish("K3", &["StatefulSet containers"])
 }
 
 #[cfg(test)]

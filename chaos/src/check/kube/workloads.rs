@@ -45,7 +45,7 @@ pub fn check(history: &History) -> Outcome {
                 &objects,
                 history,
             ) {
-                tally.count("promises");
+                tally.count("workload counts checked");
                 if actual != expected {
                     tally.fail(
                         Violation::new(
@@ -58,7 +58,7 @@ pub fn check(history: &History) -> Outcome {
             }
         }
     }
-    tally.finish("K23", &["promises"])
+    tally.finish("K23", &["workload counts checked"])
 }
 
 fn check_concurrency(change: &ObjectChange<'_>, objects: &ObjectHistory<'_>, tally: &mut Tally) {
@@ -78,7 +78,7 @@ fn check_concurrency(change: &ObjectChange<'_>, objects: &ObjectHistory<'_>, tal
         "CronJob" if str_at(parent, "/spec/concurrencyPolicy") == "Forbid" => 1,
         _ => return,
     };
-    tally.count("promises");
+    tally.count("workload counts checked");
     // A DaemonSet pod names its target node in its node affinity.
     let siblings = objects.at(change.revision).filter(|o| {
         controller_of(o) == controller_of(new) && o["spec"]["affinity"] == new["spec"]["affinity"]

@@ -21,7 +21,7 @@ pub fn check(history: &History) -> Outcome {
         .iter()
         .filter(|f| f.took_effect() && f.restarts_processes())
         .collect();
-    tally.add("losses of power or process", restart_faults.len());
+    tally.add("crashes and power losses", restart_faults.len());
     let last_restart = restart_faults.iter().map(|f| f.at).max().unwrap_or(0);
     tally.add("members read at the end", history.final_states.len());
     for final_state in &history.final_states {
@@ -33,7 +33,7 @@ pub fn check(history: &History) -> Outcome {
         };
         tally.count("acknowledged writes");
         if op.ret < last_restart {
-            tally.count("acknowledged before a loss");
+            tally.count("writes acknowledged before a crash");
         }
         for final_state in &history.final_states {
             if final_state.revision < revision {
@@ -49,7 +49,10 @@ pub fn check(history: &History) -> Outcome {
     }
     tally.finish(
         "durable",
-        &["acknowledged before a loss", "members read at the end"],
+        &[
+            "writes acknowledged before a crash",
+            "members read at the end",
+        ],
     )
 }
 

@@ -215,7 +215,7 @@ pub fn check(history: &History) -> Outcome {
             continue;
         }
         if let Some(end) = end_revisions.get(&id) {
-            tally.count("leases that ended");
+            tally.count("leases expired or revoked");
             check_early_expiry(
                 id,
                 &lease_ops,
@@ -239,7 +239,7 @@ pub fn check(history: &History) -> Outcome {
         );
         check_ttl_growth(id, &lease_ops, history, &leadership, &mut tally);
     }
-    tally.finish("lease", &["leases granted", "leases that ended"])
+    tally.finish("lease", &["leases granted", "leases expired or revoked"])
 }
 
 /// Reports a lease that ended before its TTL elapsed, or that a request found after revision `end`

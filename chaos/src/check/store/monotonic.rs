@@ -76,7 +76,7 @@ pub fn check_revisions_forward(history: &History) -> Outcome {
                 }
             }
             let Some(before) = newest else { continue };
-            tally.count("answers of a member that had answered");
+            tally.count("successive responses from one member");
             if op.response.revision() < before.response.revision() {
                 let detail = format!(
                     "{}; lower revision than this member's earlier response: {}",
@@ -93,7 +93,7 @@ pub fn check_revisions_forward(history: &History) -> Outcome {
     }
     tally.finish(
         "revisions-forward",
-        &["answers of a member that had answered"],
+        &["successive responses from one member"],
     )
 }
 

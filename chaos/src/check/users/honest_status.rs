@@ -152,7 +152,7 @@ fn check_coverage(history: &History, fault: &FaultRecord, tally: &mut Tally) {
     if until < from + MIN_OBSERVATION_PERIOD || !is_majority_healthy(history, fault.at, until) {
         return;
     }
-    tally.count("faults to name");
+    tally.count("faults that the status must report");
     let samples = || (history.statuses.iter()).filter(|s| is_detectable(history, fault, s));
     let is_healthy = |member: &usize| {
         faults_during(history, from, until).all(|f| is_healthy_during(history, f, *member))

@@ -34,7 +34,7 @@ pub fn check(history: &History) -> Outcome {
         check_rollouts(history, &mut tally);
         check_bystanders(history, &mut tally);
         let longest = longest_time_without_service(history, 0, Nanos::MAX) / 1_000_000;
-        tally.add("ms at most without service", longest as usize);
+        tally.add("ms of longest outage", longest as usize);
     }
     tally.finish(NAME, &["new Deployments"])
 }
@@ -184,10 +184,7 @@ mod tests {
         assert_eq!(outcome(&[0], 10).verdict, Verdict::Pass);
         assert_eq!(outcome(&[0], 11).violations().len(), 1);
         assert_eq!(outcome(&[0, 1], 40).verdict, Verdict::Pass);
-        assert_eq!(
-            outcome(&[0], 40).counts["ms at most without service"],
-            31_000
-        );
+        assert_eq!(outcome(&[0], 40).counts["ms of longest outage"], 31_000);
         assert!(matches!(
             check(&History::default()).verdict,
             Verdict::Vacuous(_)

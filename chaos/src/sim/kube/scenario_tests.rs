@@ -49,7 +49,7 @@ fn rest_watchers_lose_no_event_when_they_are_cut_inside_transactions() {
     let history = run_passing(&busy_schedule(vec![Workload::Transactions]));
     assert_exercised(
         &kube::rest_watch::check(&history),
-        "cuts inside a transaction",
+        "disconnects inside a transaction",
         5,
     );
 }

@@ -62,12 +62,14 @@ pub(super) fn attribute_changes(
                 let writer = by_value.get(value).copied();
                 attribute_by_value(history, log, revision, writer, &mut attributed, tally);
             }
-            None if log.lease_ended_at(revision).is_some() => tally.count("ends of leases"),
+            None if log.lease_ended_at(revision).is_some() => {
+                tally.count("revisions from expired or revoked leases")
+            }
             None => delete_only.push(revision),
         }
     }
     match_deletions(history, log, bounds, &delete_only, &mut attributed, tally);
-    tally.add("unknown outcomes that happened", attributed.len());
+    tally.add("unacknowledged writes that were applied", attributed.len());
     attributed
 }
 

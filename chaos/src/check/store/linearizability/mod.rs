@@ -172,7 +172,7 @@ fn check_real_time_order(
         else {
             continue;
         };
-        tally.count("real-time pairs");
+        tally.count("operations checked for real-time order");
         if op_point < bound {
             let before = &history.ops[before];
             let detail = format!(

@@ -448,7 +448,8 @@ fn checker_handles_100k_operations() {
         outcome.violations().first()
     );
     assert!(
-        outcome.counts["writes"] > 10_000 && outcome.counts["unknown outcomes that happened"] > 100,
+        outcome.counts["writes"] > 10_000
+            && outcome.counts["unacknowledged writes that were applied"] > 100,
         "{:?}",
         outcome.counts
     );

@@ -341,7 +341,7 @@ impl<'a> WatchChecker<'a, '_> {
             .and_then(|v| v.to_observed(key));
         match &event.prev {
             Some(prev) => {
-                self.tally.count("events with what was before");
+                self.tally.count("events with prev_kv");
                 if before.as_ref() != Some(prev) {
                     self.fail(
                         "prev",
