@@ -378,18 +378,9 @@ fn summary_line(outcome: &Outcome) -> String {
 
 /// Returns the CPU time that this process has used so far.
 fn cpu_time() -> Duration {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // Sum fields 14 and 15 (utime and stime). Count from the end of the process name, which may
-    // contain any character.
-    let ticks = stat.rsplit(')').next().map(|rest| {
-        rest.split_whitespace()
-            .skip(11)
-            .take(2)
-            .filter_map(|n| n.parse::<u64>().ok())
-            .sum()
-    });
-    // On Linux, a user-space clock tick is always 10 ms.
-    Duration::from_millis(ticks.unwrap_or(0) * 10)
+    let stat = procfs::process::Process::myself().and_then(|process| process.stat());
+    let ticks = stat.map_or(0, |stat| stat.utime + stat.stime);
+    Duration::from_millis(ticks * 1_000 / procfs::ticks_per_second())
 }
 
 /// Returns the first violation, for the list of failed runs.

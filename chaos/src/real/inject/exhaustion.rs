@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use kontiki_local::host::tool;
 use kontiki_local::launch::cluster::flag;
+use procfs::ProcResult;
+use procfs::process::Process;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
@@ -199,24 +201,17 @@ impl Injector {
 }
 
 /// Returns the IDs of the main thread and of the main runtime's threads.
-fn main_runtime_threads(pid: i32) -> std::io::Result<Vec<String>> {
-    let mut threads = vec![pid.to_string()];
-    for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
-        let task = task?;
-        // A thread may exit at any time.
-        let name = std::fs::read_to_string(task.path().join("comm")).unwrap_or_default();
-        if name.starts_with(MAIN_RUNTIME_THREAD_PREFIX) {
-            threads.push(task.file_name().to_string_lossy().into_owned());
-        }
-    }
-    Ok(threads)
+fn main_runtime_threads(pid: i32) -> ProcResult<Vec<String>> {
+    // A thread may exit at any time.
+    let threads = Process::new(pid)?
+        .tasks()?
+        .flatten()
+        .flat_map(|task| task.stat());
+    let workers = threads.filter(|thread| thread.comm.starts_with(MAIN_RUNTIME_THREAD_PREFIX));
+    let ids = std::iter::once(pid).chain(workers.map(|thread| thread.pid));
+    Ok(ids.map(|id| id.to_string()).collect())
 }
 
-fn anonymous_memory_mib(pid: i32) -> std::io::Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kilobytes = status.lines().find_map(|line| {
-        let value = line.strip_prefix("RssAnon:")?.split_whitespace().next()?;
-        value.parse::<u64>().ok()
-    });
-    Ok(kilobytes.unwrap_or(0) >> 10)
+fn anonymous_memory_mib(pid: i32) -> ProcResult<u64> {
+    Ok(Process::new(pid)?.status()?.rssanon.unwrap_or(0) >> 10)
 }

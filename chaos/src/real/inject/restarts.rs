@@ -9,6 +9,7 @@ use kontiki_local::host::tool;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::etcd::etcdserverpb::{MoveLeaderRequest, StatusRequest, StatusResponse};
 use nix::sys::signal::Signal;
+use procfs::process::Process;
 
 use super::{FaultTargets, InjectError, Injector, Proof, monitor};
 use crate::load::kv::member_channel;
@@ -77,9 +78,9 @@ impl Injector {
     }
 
     fn has_flag(&self, server: usize, flag: &str) -> bool {
-        let read = |pid| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok();
+        let read = |pid| Process::new(pid).ok()?.cmdline().ok();
         let command = self.pid_of(server).ok().and_then(read);
-        command.is_some_and(|command| command.split('\0').any(|word| word == flag))
+        command.is_some_and(|command| command.iter().any(|word| word == flag))
     }
 
     async fn transfer_leadership_to(&self, server: usize) -> Result<(), InjectError> {

@@ -92,21 +92,20 @@ impl Machine {
     /// A measurement fails while the process is not running. The check reports larger gaps.
     fn sample(&self) -> UsageSample {
         let state = self.process.state();
-        let proc = state.pid.map(|pid| PathBuf::from(format!("/proc/{pid}")));
-        let read_status = |proc: &PathBuf| std::fs::read_to_string(proc.join("status")).ok();
-        let status = proc.as_ref().and_then(read_status).unwrap_or_default();
-        let descriptors = proc.and_then(|proc| proc.join("fd").read_dir().ok());
+        let process = state
+            .pid
+            .and_then(|pid| procfs::process::Process::new(pid).ok());
+        let status = process.as_ref().and_then(|process| process.status().ok());
+        let memory_kib = status.as_ref().and_then(|status| status.rssanon);
+        let descriptors = process.and_then(|process| process.fd_count().ok());
         let wal = self.data_dir.join(WAL_DIR);
         let skipped = [wal.clone(), self.data_dir.join(RUNTIME_DIR)];
         let mut used = BTreeMap::from([
-            (
-                Resource::Memory,
-                field(&status, "RssAnon:").map(|kib| kib << 10),
-            ),
-            (Resource::Threads, field(&status, "Threads:")),
+            (Resource::Memory, memory_kib.map(|kib| kib << 10)),
+            (Resource::Threads, status.map(|status| status.threads)),
             (
                 Resource::FileDescriptors,
-                descriptors.map(|all| all.count() as u64),
+                descriptors.map(|count| count as u64),
             ),
             (Resource::Disk, disk_usage(&self.data_dir, &skipped).ok()),
         ]);
@@ -122,12 +121,6 @@ impl Machine {
             ..UsageSample::default()
         }
     }
-}
-
-/// Returns the number in a line of `/proc/PID/status`.
-fn field(status: &str, name: &str) -> Option<u64> {
-    let rest = status.lines().find_map(|line| line.strip_prefix(name))?;
-    rest.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns the allocated bytes of a directory tree, as `du` does.

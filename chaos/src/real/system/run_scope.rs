@@ -7,6 +7,7 @@
 //! has died.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use kontiki_local::host::tool::{self, ToolError};
 use kontiki_local::nodes::StandaloneNode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use procfs::process::{Process, all_processes};
 
 /// The environment variable that holds the run's ID in every process of the run.
 pub(crate) const RUN_ID_ENV_VAR: &str = "KONTIKI_CHAOS_RUN";
@@ -51,10 +53,11 @@ fn base_dir() -> PathBuf {
 
 /// Returns a process's PID and start time, which identify the process even though PIDs are reused.
 fn process_identity(pid: u32) -> Option<String> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The start time is field 22. Field 2 may contain spaces and ends at the last closing
-    // parenthesis.
-    let start = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?;
+    let start = Process::new(pid.try_into().ok()?)
+        .ok()?
+        .stat()
+        .ok()?
+        .starttime;
     Some(format!("{pid} {start}"))
 }
 
@@ -209,29 +212,24 @@ impl RunScope {
 
     /// Returns the PIDs of the run's live processes.
     pub(crate) fn processes(&self) -> Vec<i32> {
-        let env_entry = format!("{RUN_ID_ENV_VAR}={}", self.id);
-        let own_pid = std::process::id();
-        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        let pids = entries
-            .filter_map(|e| e.file_name().to_str()?.parse::<u32>().ok())
-            .filter(|pid| *pid != own_pid);
-        pids.filter(|pid| {
-            let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        let is_of_run = |process: &Process| {
+            let environment = process.environ().unwrap_or_default();
             environment
-                .split(|b| *b == 0)
-                .any(|item| item == env_entry.as_bytes())
-        })
-        .filter_map(|pid| i32::try_from(pid).ok())
-        .collect()
+                .get(OsStr::new(RUN_ID_ENV_VAR))
+                .is_some_and(|id| *id == *self.id)
+        };
+        let processes = all_processes().into_iter().flatten().flatten();
+        let pids = processes.filter(is_of_run).map(|process| process.pid);
+        pids.filter(|pid| *pid != Pid::this().as_raw()).collect()
     }
 
     /// Returns the mount points under the run's directory, deepest first.
     fn mounts(&self) -> Vec<PathBuf> {
-        let info = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        let mut mount_points: Vec<PathBuf> = info
-            .lines()
-            .filter_map(|l| l.split(' ').nth(4))
-            .map(PathBuf::from)
+        let mounts = Process::myself().and_then(|process| process.mountinfo());
+        let mut mount_points: Vec<PathBuf> = mounts
+            .into_iter()
+            .flatten()
+            .map(|mount| mount.mount_point)
             .filter(|p| p.starts_with(&self.dir))
             .collect();
         mount_points.sort_by_key(|p| std::cmp::Reverse(p.components().count()));

@@ -11,6 +11,7 @@ use kontiki_control::plural::counted;
 use kontiki_experiment::fault::FaultKind;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use procfs::process::{Process, all_processes_with_root};
 
 use super::api::ExternalCluster;
 use super::self_command;
@@ -42,12 +43,12 @@ pub(super) struct ExternalInjector<'a> {
 /// Returns the node name and PID of each agent in `procfs` whose cluster has the CA bundle `ca`.
 /// A name alone proves nothing: every cluster of `kontiki up` has a `node-1`.
 fn local_agents(procfs: &Path, ca: &[u8]) -> Vec<(String, i32)> {
-    let entries = std::fs::read_dir(procfs).into_iter().flatten().flatten();
-    let agents: Vec<(String, i32)> = entries
-        .filter_map(|entry| {
-            let pid = entry.file_name().to_str()?.parse().ok()?;
-            Some((agent_name(&entry.path(), ca)?, pid))
-        })
+    let processes = all_processes_with_root(procfs)
+        .into_iter()
+        .flatten()
+        .flatten();
+    let agents: Vec<(String, i32)> = processes
+        .filter_map(|process| Some((agent_name(&process, ca)?, process.pid)))
         .collect();
     // A copy of a cluster has the same CA, so either of two namesakes could be the wrong one.
     let is_unique = |name: &str| agents.iter().filter(|agent| agent.0 == name).count() == 1;
@@ -59,20 +60,20 @@ fn local_agents(procfs: &Path, ca: &[u8]) -> Vec<(String, i32)> {
 }
 
 /// Returns the node name of a process, if it is an agent whose `--ca` file contains `ca`.
-fn agent_name(process: &Path, ca: &[u8]) -> Option<String> {
-    let cmdline = std::fs::read_to_string(process.join("cmdline")).ok()?;
-    let argv: Vec<&str> = cmdline.split('\0').collect();
-    if !argv.first()?.ends_with("kontiki") || !argv.contains(&"agent") {
+fn agent_name(process: &Process, ca: &[u8]) -> Option<String> {
+    let argv = process.cmdline().ok()?;
+    if !argv.first()?.ends_with("kontiki") || !argv.iter().any(|arg| arg == "agent") {
         return None;
     }
     let name = argv.iter().find_map(|arg| arg.strip_prefix("--name="))?;
     let path = argv.iter().find_map(|arg| arg.strip_prefix("--ca="))?;
     // The agent may have its own mount namespace.
     let file = match path.strip_prefix('/') {
-        Some(path) => process.join("root").join(path),
-        None => process.join("cwd").join(path),
+        Some(path) => Path::new("root").join(path),
+        None => Path::new("cwd").join(path),
     };
-    (std::fs::read(file).ok()?.trim_ascii() == ca.trim_ascii()).then(|| name.to_owned())
+    let bundle = std::io::read_to_string(process.open_relative(file).ok()?).ok()?;
+    (bundle.as_bytes().trim_ascii() == ca.trim_ascii()).then(|| name.to_owned())
 }
 
 fn skipped(reason: &str) -> InjectError {
@@ -253,10 +254,8 @@ impl ExternalInjector<'_> {
                 .is_ok_and(|(_, ready)| !ready);
             self.run.env.sleep(Duration::from_millis(100)).await;
         }
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        let is_stopped = stat
-            .rsplit_once(')')
-            .is_some_and(|(_, rest)| rest.trim_start().starts_with('T'));
+        let stat = Process::new(pid).and_then(|process| process.stat());
+        let is_stopped = stat.is_ok_and(|stat| stat.state == 'T');
         kill(Pid::from_raw(pid), Signal::SIGCONT)
             .with_context(|| format!("cannot continue pid {pid}"))?;
         self.watchdog.disarm(lease);

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_base::backoff::Backoff;
 use kontiki_base::net::PeerHandler;
 use kontiki_experiment::fault::Port;
 use kontiki_store::net::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
@@ -100,6 +101,7 @@ const DEFAULT_DELAY: (Duration, Duration) =
 
 /// The initial TCP retransmission delay. It doubles with each attempt, up to one second.
 const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
+const RETRANSMIT_BACKOFF: Backoff = Backoff::new(RETRANSMIT_DELAY, Duration::from_secs(1));
 
 /// The longest queueing delay on a link. Packets that find the queue full are dropped and
 /// retransmitted when it has space.
@@ -127,10 +129,9 @@ impl Link {
         let micros = |d: Duration| u64::try_from(d.as_micros()).unwrap_or(u64::MAX);
         let mut delay =
             Duration::from_micros(self.rng.between(micros(self.delay.0), micros(self.delay.1)));
-        let mut backoff = RETRANSMIT_DELAY;
+        let mut backoff = RETRANSMIT_BACKOFF;
         while self.rng.chance(self.loss) && delay < Duration::from_secs(5) {
-            delay += backoff;
-            backoff = (backoff * 2).min(Duration::from_secs(1));
+            delay += backoff.next_delay();
         }
         if let Some(bandwidth) = self.bandwidth {
             let now = Instant::now();
@@ -378,15 +379,14 @@ impl Net {
         let started = Instant::now();
         let generation = self.generation(to);
         tokio::time::sleep(self.transit_time(from, to, bytes)).await;
-        let mut backoff = RETRANSMIT_DELAY;
+        let mut backoff = RETRANSMIT_BACKOFF;
         while !self.is_open(from, to) {
             if started.elapsed() >= timeout {
                 self.lock().lost += 1;
                 self.trace.record(from, TraceEvent::Lost, u64::from(to), 0);
                 return Err(DeliveryError::Timeout);
             }
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(Duration::from_secs(1));
+            tokio::time::sleep(backoff.next_delay()).await;
         }
         if let Some(endpoint) = self.endpoint(to) {
             // A restarted process does not know the connection.
