@@ -11,9 +11,6 @@ use kontiki_experiment::lease::ProbeAction;
 use kontiki_experiment::status::PodRef;
 use serde_json::{Value, json};
 
-/// What a server of version 0.3.0 responds to a connection that it has admitted.
-const UPGRADE_REQUIRED: &str = "Upgrade request required";
-
 /// Returns whether authorization or admission has rejected a request. By default, a policy does so
 /// with 422, and a webhook with 400.
 pub(super) fn is_denial(error: &ApiError) -> bool {
@@ -76,7 +73,6 @@ async fn admit(author: &Client, op: String, request: &Request) -> Result<(), Api
     let response = author.send(request, WEBHOOK_REQUEST_TIMEOUT).await?;
     let code = match response.status {
         200..300 => return Ok(()),
-        400 if response.message() == UPGRADE_REQUIRED => return Ok(()),
         400 | 403 | 422 => Code::Forbidden,
         _ => Code::Unavailable,
     };

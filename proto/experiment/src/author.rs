@@ -12,8 +12,7 @@ use serde::{Deserialize, Serialize};
 pub const GROUP: &str = "system:kontiki:experiments";
 /// The user extra that names the experiment.
 const EXPERIMENT_EXTRA: &str = "chaos.kontiki.dev/experiment";
-/// Where the API server records the author. Servers of version 0.3.0 preserve the status, and do
-/// not let a creator set it.
+/// Where the API server records the author. A creator cannot set the status.
 pub const FIELD_PATH: [&str; 2] = ["status", "author"];
 
 /// The user who created an experiment, with the fields of Kubernetes' `UserInfo`.
