@@ -120,6 +120,7 @@ fn assert_has_todays_form(name: &str, object: &Value) {
             let annotations = &object["metadata"]["annotations"];
             assert!(annotations["deprecated.deployment.rollback.to"].is_null());
         }
+        "Experiment" => assert!(!spec.to_string().contains("pod-pause"), "{spec}"),
         _ => {}
     }
 }

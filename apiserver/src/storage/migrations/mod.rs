@@ -80,6 +80,17 @@ const MIGRATIONS: &[Migration] = &[
         },
     },
     Migration {
+        old_form: "0.3.0 and 0.4.0: Experiments with earlier names of faults",
+        step: Step::Convert {
+            prefixes: &[
+                "/registry/chaos.kontiki.dev/experiments/",
+                "/registry/chaos.kontiki.dev/clusterexperiments/",
+            ],
+            may_apply: |_| true,
+            convert: kontiki_experiment::migrate::rename_faults,
+        },
+    },
+    Migration {
         old_form: "0.4.0: the role and the binding for agents of 0.2.0",
         step: Step::Repair(|storage| Box::pin(repairs::delete_legacy_agents_role(storage))),
     },
@@ -129,7 +140,7 @@ pub(crate) async fn repair(storage: &Storage) -> bool {
         if let Step::Repair(repair) = step
             && let Err(error) = repair(storage).await
         {
-            tracing::debug!(%error, old_form, "cannot migrate stored data; retrying");
+            tracing::warn!(%error, old_form, "cannot migrate stored data; retrying");
             is_done = false;
         }
     }
