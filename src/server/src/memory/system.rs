@@ -1,10 +1,11 @@
 //! Reads the memory usage and limit of this process from the kernel, and turns huge pages off.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki_node::host::meminfo::Meminfo;
-use procfs::ProcessCGroup;
-use procfs::process::Process;
+use procfs::process::{Process, Status};
+use procfs::{FromRead as _, ProcessCGroup};
 
 /// Disables transparent huge pages for this process and its children.
 ///
@@ -16,10 +17,16 @@ pub fn disable_huge_pages() {
 
 /// Returns the anonymous resident memory. File-backed pages, such as the binary's, are excluded
 /// because the kernel can reclaim them.
+///
+/// If the file cannot be opened, this returns the last reading. A flood of connections can use up
+/// the file descriptors, and zero would then lift every limit.
 pub(super) fn used_bytes() -> u64 {
-    let status = Process::myself().and_then(|process| process.status());
-    let kilobytes = status.ok().and_then(|status| status.rssanon);
-    kilobytes.unwrap_or(0) << 10
+    static LAST_READING: AtomicU64 = AtomicU64::new(0);
+    let status = Status::from_file("/proc/self/status");
+    if let Some(kilobytes) = status.ok().and_then(|status| status.rssanon) {
+        LAST_READING.store(kilobytes << 10, Ordering::Relaxed);
+    }
+    LAST_READING.load(Ordering::Relaxed)
 }
 
 /// Returns the smallest of the host's memory and the limits of this process's cgroups, or
@@ -54,7 +61,7 @@ fn cgroup_limit(cgroup: &ProcessCGroup, read: impl Fn(&Path) -> String) -> Optio
 
 #[cfg(test)]
 mod tests {
-    use procfs::{FromRead as _, ProcessCGroups};
+    use procfs::ProcessCGroups;
 
     use super::*;
 
