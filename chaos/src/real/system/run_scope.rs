@@ -170,7 +170,11 @@ impl RunScope {
         if !alive.is_empty() {
             leftovers.push(format!("processes {alive:?}"));
         }
-        for mount in self.mounts() {
+        let mounts = self.mounts().unwrap_or_else(|e| {
+            leftovers.push(format!("cannot read the mount table: {e}"));
+            Vec::new()
+        });
+        for mount in mounts {
             let path = mount.display().to_string();
             if let Err(e) =
                 tool::run(&["umount", &path]).or_else(|_| tool::run(&["umount", "-l", &path]))
@@ -186,7 +190,7 @@ impl RunScope {
             // Mark the directory, so that the next run does not garbage-collect it.
             let _ = std::fs::write(self.dir.join(KEEP_MARKER_FILE), b"");
         }
-        if !keep && self.dir.exists() && self.mounts().is_empty() {
+        if !keep && self.dir.exists() && self.mounts().is_ok_and(|mounts| mounts.is_empty()) {
             if let Err(e) = std::fs::remove_dir_all(&self.dir) {
                 leftovers.push(format!("{}: {e}", self.dir.display()));
             }
@@ -224,16 +228,14 @@ impl RunScope {
     }
 
     /// Returns the mount points under the run's directory, deepest first.
-    fn mounts(&self) -> Vec<PathBuf> {
-        let mounts = Process::myself().and_then(|process| process.mountinfo());
-        let mut mount_points: Vec<PathBuf> = mounts
+    fn mounts(&self) -> std::io::Result<Vec<PathBuf>> {
+        let mut mount_points: Vec<PathBuf> = kontiki_node::host::mountinfo::read()?
             .into_iter()
-            .flatten()
             .map(|mount| mount.mount_point)
             .filter(|p| p.starts_with(&self.dir))
             .collect();
         mount_points.sort_by_key(|p| std::cmp::Reverse(p.components().count()));
-        mount_points
+        Ok(mount_points)
     }
 
     /// Returns the loop devices backed by images in the run's directory, each with its backing
