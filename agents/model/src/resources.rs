@@ -211,9 +211,7 @@ fn pod_amounts(pod: &Pod, kind: AmountKind, source: Source) -> Resources {
     let mut overhead = Resources::from_quantities(spec.overhead.as_ref());
     if kind == AmountKind::Limits {
         // Overhead does not create a limit for a resource that has none.
-        overhead
-            .0
-            .retain(|(name, _)| total.iter().any(|(limited, _)| limited == name));
+        overhead.0.retain(|(name, _)| total.get(name) != 0);
     }
     total.add(&overhead);
     total
@@ -272,6 +270,16 @@ mod tests {
 
     fn cpu(amount: &str) -> serde_json::Value {
         json!({ "name": "c", "resources": { "requests": { "cpu": amount } } })
+    }
+
+    #[test]
+    fn overhead_does_not_turn_a_limit_of_zero_into_a_limit() {
+        let pod = pod(json!({
+            "containers": [{"name": "c", "resources": {"limits": {"cpu": "0", "memory": "1"}}}],
+            "overhead": {"cpu": "50m", "memory": "2"},
+        }));
+        assert_eq!(limits(&pod).get("cpu"), 0);
+        assert_eq!(limits(&pod).get("memory"), 3);
     }
 
     #[test]
