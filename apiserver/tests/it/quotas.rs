@@ -266,6 +266,26 @@ async fn quota_charges_updates_and_only_checks_dry_runs() {
 }
 
 #[tokio::test]
+async fn storage_that_a_pvc_status_allocates_is_charged() {
+    let server = Server::start().await;
+    create_quota(&server, json!({"requests.storage": "10Gi"})).await;
+    let pvcs = format!("{NAMESPACE}/persistentvolumeclaims");
+    let spec = json!({
+        "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": "1Gi"}},
+    });
+    let pvc = json!({"metadata": {"name": "a"}, "spec": spec});
+    assert_eq!(server.post(&pvcs, &pvc).await.0, 201);
+    for (storage, expected) in [("11Gi", 403), ("2Gi", 200)] {
+        let patch = json!({"status": {"allocatedResources": {"storage": storage}}});
+        let path = format!("{pvcs}/a/status");
+        let (code, status) = server.merge_patch(&path, &patch).await;
+        assert_eq!(code, expected, "{status}");
+    }
+    assert_eq!(quota_usage(&server).await["requests.storage"], "2Gi");
+}
+
+#[tokio::test]
 async fn transaction_is_charged_atomically() {
     let server = Server::start().await;
     create_quota(&server, json!({"configmaps": "3"})).await;

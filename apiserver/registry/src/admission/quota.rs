@@ -142,7 +142,8 @@ pub fn handles_update(resource_type: &ResourceType, subresource: Option<&str>) -
     is_core
         && match resource_type.kind.as_str() {
             "Pod" => matches!(subresource, None | Some("resize")),
-            "PersistentVolumeClaim" | "ResourceQuota" | "Service" => subresource.is_none(),
+            "PersistentVolumeClaim" => matches!(subresource, None | Some("status")),
+            "ResourceQuota" | "Service" => subresource.is_none(),
             _ => false,
         }
 }

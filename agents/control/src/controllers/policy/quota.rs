@@ -94,8 +94,8 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .old
             .iter()
             .for_each(|old| enqueue_quotas(meta::namespace(&old.metadata))),
-        // A PVC's status also affects its scopes and its size, and admission does not see status
-        // updates.
+        // A PVC's status also affects its scopes and its size, and admission does not subtract a
+        // PVC that leaves a scope.
         Delta::PersistentVolumeClaim(pair)
             if pair
                 .changed(|pvc| (usage::of_pvc(pvc), usage::attributes_classes(pvc).join(","))) =>
