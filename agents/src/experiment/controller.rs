@@ -335,7 +335,7 @@ impl Experiment {
         let Some(mut object) = self.read().await else {
             return;
         };
-        // Until an upgrade is final, the object may have the names that version 0.4.0 stored.
+        // The client may have moved to a server of 0.4.0, which serves the old names.
         migrate::rename_faults(&mut object);
         let actor = self.actor(&object).map_err(|error| error.to_string());
         let mut status: Status =

@@ -2,7 +2,6 @@
 //! controller applies when it runs them.
 
 use kontiki_experiment::author::{self, Author};
-use kontiki_experiment::migrate;
 use kontiki_experiment::validate::{self, Scope};
 use kontiki_registry::authz::User;
 use kontiki_registry::field::{Errors, Path, Reason};
@@ -31,16 +30,6 @@ pub(super) fn record_author(user: &User, new: &mut Value, old: Option<&Value>) {
     );
 }
 
-/// Giving the faults of a stored experiment their current names does not change its spec.
-fn is_spec_changed(old: &Value, new: &Value) -> bool {
-    let renamed = |experiment: &Value| {
-        let mut spec = serde_json::json!({ "spec": experiment["spec"] });
-        migrate::rename_faults(&mut spec);
-        spec
-    };
-    old["spec"] != new["spec"] && renamed(old) != renamed(new)
-}
-
 pub(super) fn validate(
     is_enabled: bool,
     target: &Target,
@@ -50,7 +39,7 @@ pub(super) fn validate(
     let resource_type = &target.resource_type;
     let mut errors = Errors::default();
     match old {
-        Some(old) if is_spec_changed(old, new) => errors.forbidden(
+        Some(old) if old["spec"] != new["spec"] => errors.forbidden(
             &Path::new("spec"),
             "cannot be changed; delete the experiment and create a new one",
         ),
@@ -76,20 +65,5 @@ pub(super) fn validate(
         Ok(())
     } else {
         Err(Status::invalid(resource_type, &target.name, &errors))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn update_may_rename_a_stored_fault_but_not_change_it() {
-        let experiment = |fault| json!({"spec": {"schedule": [{"fault": fault}]}}).to_value();
-        let stored = experiment("pod-pause");
-        assert!(!is_spec_changed(&stored, &experiment("pause")));
-        assert!(is_spec_changed(&stored, &experiment("loss")));
     }
 }
