@@ -172,10 +172,6 @@ fn check(cluster: &Cluster) {
         let stored: Value = serde_json::from_str(&cluster.etcdctl(0, &args).expect_ok()).unwrap();
         stored["kvs"][0]["lease"].is_number()
     });
-    eventually("the role of 0.2.0 agents is deleted", || {
-        let line = "get clusterrole kontiki:legacy-agents --ignore-not-found";
-        kubectl(cluster, line).is_empty()
-    });
 }
 
 /// The object history exists since 0.3.0.

@@ -91,8 +91,8 @@ const MIGRATIONS: &[Migration] = &[
         },
     },
     Migration {
-        old_form: "0.4.0: the role and the binding for agents of 0.2.0",
-        step: Step::Repair(|storage| Box::pin(repairs::delete_legacy_agents_role(storage))),
+        old_form: "0.4.0: the ClusterRoleBinding for agents of 0.2.0",
+        step: Step::Repair(|storage| Box::pin(repairs::delete_legacy_agents_binding(storage))),
     },
 ];
 

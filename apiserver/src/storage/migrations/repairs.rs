@@ -88,25 +88,18 @@ async fn attach_lease(storage: &Storage, batch: &[KeyValue]) -> Result<bool, KvE
     Ok(storage.kv.txn(txn, None).await?.succeeded)
 }
 
-/// The role let a node read all pods and Nodes. A server of 0.4.0 creates it again when it starts,
-/// so the deletion is not recorded as done.
-pub(super) async fn delete_legacy_agents_role(storage: &Storage) -> Result<(), KvError> {
-    let mut ops = Vec::new();
-    for key in [
-        "/registry/clusterrolebindings/kontiki:legacy-agents",
-        "/registry/clusterroles/kontiki:legacy-agents",
-    ] {
-        if exists(storage, key).await? {
-            ops.push(Op::Delete(DeleteReq {
-                range: KeyRange::single(key),
-                prev_kv: false,
-            }));
-        }
-    }
-    if ops.is_empty() {
+/// The binding let nodes read all pods and Nodes. Its role stays, and grants nothing: without it, a
+/// server of 0.4.0 would bind every node that claims an old version, for example after a rollback.
+pub(super) async fn delete_legacy_agents_binding(storage: &Storage) -> Result<(), KvError> {
+    let key = "/registry/clusterrolebindings/kontiki:legacy-agents";
+    if !exists(storage, key).await? {
         return Ok(());
     }
+    let delete = Op::Delete(DeleteReq {
+        range: KeyRange::single(key),
+        prev_kv: false,
+    });
     let user = format!("{SERVER_PREFIX}migrations");
-    ops.push(Writer::new(&user, storage.env.now_wall()).to_op());
-    write(storage, ops).await
+    let writer = Writer::new(&user, storage.env.now_wall()).to_op();
+    write(storage, vec![delete, writer]).await
 }

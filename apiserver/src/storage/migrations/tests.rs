@@ -144,20 +144,18 @@ async fn events_get_leases_and_a_large_cluster_is_scanned_once() {
 }
 
 #[tokio::test]
-async fn legacy_role_is_deleted_again_after_a_rollback() {
+async fn binding_of_old_agents_is_deleted_and_its_role_stays() {
     let storage = empty_storage();
-    put(&storage, "/registry/clusterroles/kontiki:legacy-agents-2").await;
-    for plurals in [
-        &["clusterroles", "clusterrolebindings"][..],
-        &["clusterroles"],
-    ] {
-        for plural in plurals {
-            let key = format!("/registry/{plural}/kontiki:legacy-agents");
-            put(&storage, &key).await;
-        }
-        assert!(repair(&storage).await);
-        assert_eq!(list(&storage, "/registry/").await.len(), 1);
-    }
+    let role = "/registry/clusterroles/kontiki:legacy-agents";
+    put(&storage, role).await;
+    put(
+        &storage,
+        "/registry/clusterrolebindings/kontiki:legacy-agents",
+    )
+    .await;
+    assert!(repair(&storage).await);
+    assert_eq!(list(&storage, "/registry/").await.len(), 1);
+    assert_eq!(list(&storage, "/registry/clusterroles/").await.len(), 1);
     let revision = storage.quorum_revision().await.unwrap();
     assert!(repair(&storage).await);
     assert_eq!(storage.quorum_revision().await.unwrap(), revision);
