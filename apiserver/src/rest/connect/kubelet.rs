@@ -7,22 +7,9 @@ use crate::error::Result;
 
 /// Encodes pairs as a query string.
 pub(crate) fn encode_query<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
-    let is_unreserved = |b: u8| b.is_ascii_alphanumeric() || b"-._~:".contains(&b);
-    let escape = |v: &str| {
-        v.bytes()
-            .map(|b| {
-                if is_unreserved(b) {
-                    char::from(b).to_string()
-                } else {
-                    format!("%{b:02X}")
-                }
-            })
-            .collect::<String>()
-    };
-    pairs
-        .map(|(k, v)| format!("{k}={}", escape(v)))
-        .collect::<Vec<_>>()
-        .join("&")
+    form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(pairs)
+        .finish()
 }
 
 /// Returns the requested container's name. If none is requested, the pod must have exactly one
@@ -90,7 +77,7 @@ mod tests {
         let pairs = [("command", "sh"), ("command", "a b&c=ü"), ("tty", "1")];
         assert_eq!(
             encode_query(pairs.into_iter()),
-            "command=sh&command=a%20b%26c%3D%C3%BC&tty=1"
+            "command=sh&command=a+b%26c%3D%C3%BC&tty=1"
         );
     }
 }
