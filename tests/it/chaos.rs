@@ -272,7 +272,7 @@ fn plan_error_names_the_file_and_a_valid_value() {
         ),
         (
             "schedule: [{when: {at: 1s}, fault: {loss: {percent: 0.07}}}]",
-            "a percentage as an integer, such as 7",
+            "loss.percent: must be an integer from 1 to 99",
         ),
         ("topology: {servers: -1}", "an integer from 0 to 255"),
         ("manifests: [missing.yaml]", "manifests[0]: cannot read"),

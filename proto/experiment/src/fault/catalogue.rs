@@ -212,7 +212,7 @@ faults! {
     }
 
     "power-loss" => PowerLoss {
-        /// What happens to data that was written but not fsynced.
+        /// What happens to the data that a server has written but not fsynced. A node loses it.
         #[serde(default)]
         unsynced: Unsynced,
     } with {
@@ -348,10 +348,10 @@ faults! {
     }
 
     "overload" => Overload {
-        /// Number of additional clients.
+        /// Real processes only: the number of additional clients.
         #[serde(default = "defaults::overload_clients")]
         clients: u16,
-        /// Size of each value that the clients write, in bytes.
+        /// Real processes only: the size of each value that they write, in bytes.
         #[serde(default = "defaults::value_bytes")]
         bytes: u32,
         /// Schedules only: the longest wait of a task for a CPU. By default, 100ms.
