@@ -4,20 +4,20 @@
 //! server, or a cluster that is stopped as a whole, can skip versions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Error, Result, anyhow};
 use kontiki_base::format::ENCRYPTED_CA_KEYS_FORMAT;
 use kontiki_proto::store::MemberObservations;
 use kontiki_store::service::Service;
 use semver::Version;
-
-use crate::lifecycle::records::Records;
+use tokio::time::timeout;
 
 pub(super) const OLDEST_PEER: Version = Version::new(0, 4, 0);
 /// The newest data format that [`OLDEST_PEER`] reads, and that no version before it does.
 const OLDEST_PEER_FORMAT: u32 = ENCRYPTED_CA_KEYS_FORMAT;
-/// How often a starting server asks a member that was too old when it last ran. It may only be slow.
-const MAX_QUERIES: usize = 5;
+/// How long a starting server waits for its store to load the membership. A new member has none.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// An unknown version is not too old.
 fn is_too_old(version: &str) -> bool {
@@ -59,21 +59,13 @@ pub(super) fn check_observed(members: &[MemberObservations]) -> Result<()> {
 
 /// Fails if another member that responds is too old. A server calls this before it serves.
 pub async fn check_peers(store: &Arc<Service>) -> Result<()> {
-    let own_id = store.raft_status().id.get();
-    let mut servers = Records(store.clone()).servers().await?;
-    servers.retain(|server| is_too_old(&server.version));
-    for _ in 0..MAX_QUERIES {
-        let (mut members, silent) = store.membership.observations(true).await;
-        members.retain(|member| member.member_id != own_id);
-        check_observed(&members)?;
-        if !silent
-            .iter()
-            .any(|member| servers.iter().any(|old| old.name == member.name))
-        {
-            break;
-        }
-    }
-    Ok(())
+    let mut status = store.status.clone();
+    let loaded = status.wait_for(|raft| !raft.members.is_empty());
+    drop(timeout(MEMBERSHIP_TIMEOUT, loaded).await);
+    let own_id = store.raft_status().id;
+    let (mut members, _) = store.membership.observations(true).await;
+    members.retain(|member| member.member_id != own_id.get());
+    check_observed(&members)
 }
 
 #[cfg(test)]
