@@ -168,9 +168,7 @@ async fn wait_for_cluster(
     let for_cluster_key = installed.map_or(0, InstalledServer::required_format);
     let needed = args.security.required_format().max(for_cluster_key);
     let ready = async {
-        let checked = check_peers(store.service()).await;
-        checked
-            .context("cannot start beside the other members; start the previous binary again")?;
+        check_peers(store.service()).await?;
         data_format::wait_for_format(store.service(), needed).await
     };
     tokio::select! {

@@ -23,8 +23,27 @@ fn write_binary_as(version: &str, target: &Path) {
     fs::set_permissions(target, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
+const UNIT_FILE: &str = "etc/systemd/system/kontiki-server.service";
+
+/// Makes the server's unit run `binary`, and returns the unit as it was.
+fn switch_unit(machine: &Machine, binary: &str) -> String {
+    let path = machine.file(UNIT_FILE);
+    let unit = fs::read_to_string(&path).unwrap();
+    let (before, after) = unit.split_once("ExecStart=").unwrap();
+    let (_, args) = after.split_once(' ').unwrap();
+    fs::write(&path, format!("{before}ExecStart={binary} {args}")).unwrap();
+    unit
+}
+
+/// Stops the server gracefully, so that its replica has its latest record, and starts it again.
+fn restart(machine: &mut Machine) {
+    machine.terminate();
+    eventually("the server has stopped", || !machine.is_running());
+    machine.start();
+}
+
 #[test]
-fn member_before_0_4_0_stops_the_command_and_a_starting_server() {
+fn member_before_0_4_0_stops_the_command_and_the_first_start_of_a_server() {
     if !have("kubectl") {
         return;
     }
@@ -36,11 +55,7 @@ fn member_before_0_4_0_stops_the_command_and_a_starting_server() {
 
     let old = c1.file("old-kontiki");
     write_binary_as("0.3.9", old.as_ref());
-    let unit_file = c1.file("etc/systemd/system/kontiki-server.service");
-    let unit = fs::read_to_string(&unit_file).unwrap();
-    let (before, after) = unit.split_once("ExecStart=").unwrap();
-    let (_, args) = after.split_once(' ').unwrap();
-    fs::write(&unit_file, format!("{before}ExecStart={old} {args}")).unwrap();
+    let c1_unit = switch_unit(&c1, &old);
     c1.start();
 
     let checksums = format!("{:064}  kontiki-9.9.9-linux-x86_64.tar.gz\n", 0);
@@ -51,16 +66,34 @@ fn member_before_0_4_0_stops_the_command_and_a_starting_server() {
     let status = c2.run("kontiki upgrade status").expect_ok();
     assert!(!status.contains("The upgrade to"), "{status}");
 
-    c2.start();
+    // c2 has served with this version before, so it starts.
+    restart(&mut c2);
+    eventually("the server has logged the old member", || {
+        let log = fs::read_to_string(c2.file("log")).unwrap();
+        log.contains("with this one: stop c1 and replace its binary")
+    });
+    c2.wait_for_output("kubectl get configmap kept -o name", "configmap/kept");
+    assert!(c2.is_running());
+
+    let c2_unit = switch_unit(&c2, &old);
+    restart(&mut c2);
+    eventually("both servers have registered the old version", || {
+        let machines = c2.run("kontiki machine list").stdout;
+        machines.lines().filter(|row| row.contains("0.3.9")).count() >= 2
+    });
+    fs::write(c2.file(UNIT_FILE), c2_unit).unwrap();
+    restart(&mut c2);
     eventually("the server has refused to start", || !c2.is_running());
     let log = fs::read_to_string(c2.file("log")).unwrap();
     assert!(
-        log.contains("c1 runs 0.3.9") && log.contains(REMEDY),
+        log.contains("c1 runs 0.3.9")
+            && log.contains("or stop c1 and replace its binary")
+            && log.contains(REMEDY),
         "{log}"
     );
 
     c1.kill();
-    fs::write(&unit_file, unit).unwrap();
+    fs::write(c1.file(UNIT_FILE), c1_unit).unwrap();
     c2.start();
     c1.start();
     c2.wait_for_output("kubectl get configmap kept -o name", "configmap/kept");

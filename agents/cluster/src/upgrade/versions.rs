@@ -6,12 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Context as _, Error, Result, anyhow};
 use kontiki_base::format::ENCRYPTED_CA_KEYS_FORMAT;
 use kontiki_proto::store::MemberObservations;
 use kontiki_store::service::Service;
 use semver::Version;
 use tokio::time::timeout;
+
+use crate::lifecycle::records::{Records, SERVERS_PREFIX, ServerRecord, server_key};
 
 pub(super) const OLDEST_PEER: Version = Version::new(0, 4, 0);
 /// The newest data format that [`OLDEST_PEER`] reads, and that no version before it does.
@@ -49,15 +51,43 @@ pub(super) fn check<'a>(machines: impl IntoIterator<Item = (&'a str, &'a str)>) 
     }
 }
 
-pub(super) fn check_observed(members: &[MemberObservations]) -> Result<()> {
-    members.iter().try_for_each(|member| match &member.vitals {
+fn check_member(member: &MemberObservations) -> Result<()> {
+    match &member.vitals {
         Some(vitals) => check([(member.name.as_str(), vitals.version.as_str())]),
         None if member.format < OLDEST_PEER_FORMAT => Err(predates_oldest_peer(&member.name)),
         None => Ok(()),
+    }
+}
+
+pub(super) fn check_observed(members: &[MemberObservations]) -> Result<()> {
+    members.iter().try_for_each(check_member)
+}
+
+/// Decides whether a server that last served with `last_version` may start beside `peer`.
+///
+/// Once the server has been upgraded, a member that is too old was left behind, for example because
+/// it was off. It must not keep the rest of the cluster down.
+fn check_peer(peer: &MemberObservations, last_version: Option<&str>) -> Result<()> {
+    let name = &peer.name;
+    let last_version = last_version.and_then(|version| Version::parse(version).ok());
+    let checked = check_member(peer);
+    if checked.is_err() && last_version.is_some_and(|version| version >= OLDEST_PEER) {
+        tracing::error!(
+            "the member {name} runs a version before {OLDEST_PEER}, which cannot share a cluster \
+             with this one: stop {name} and replace its binary"
+        );
+        return Ok(());
+    }
+    checked.with_context(|| {
+        format!(
+            "cannot start beside the other members; start the previous binary again, or stop \
+             {name} and replace its binary"
+        )
     })
 }
 
-/// Fails if another member that responds is too old. A server calls this before it serves.
+/// Fails if another member that responds is too old, unless this server has already served with a
+/// supported version. A server calls this before it serves.
 pub async fn check_peers(store: &Arc<Service>) -> Result<()> {
     let mut status = store.status.clone();
     let loaded = status.wait_for(|raft| !raft.members.is_empty());
@@ -65,7 +95,18 @@ pub async fn check_peers(store: &Arc<Service>) -> Result<()> {
     let own_id = store.raft_status().id;
     let (mut members, _) = store.membership.observations(true).await;
     members.retain(|member| member.member_id != own_id.get());
-    check_observed(&members)
+    if check_observed(&members).is_ok() {
+        return Ok(());
+    }
+    let records = Records(store.clone());
+    let servers = records.list::<ServerRecord>(SERVERS_PREFIX).await?;
+    let own = servers
+        .iter()
+        .find(|stored| stored.key == server_key(own_id));
+    let last_version = own.map(|stored| stored.value.version.as_str());
+    members
+        .iter()
+        .try_for_each(|peer| check_peer(peer, last_version))
 }
 
 #[cfg(test)]
@@ -98,6 +139,24 @@ mod tests {
             assert_eq!(
                 error.as_deref().and_then(|text| text.split(',').next()),
                 cause
+            );
+        }
+    }
+
+    #[test]
+    fn old_member_stops_only_a_server_that_has_not_been_upgraded_yet() {
+        let peer = MemberObservations {
+            name: "c2".into(),
+            ..MemberObservations::default()
+        };
+        for last_version in ["0.4.0", "0.10.0"] {
+            check_peer(&peer, Some(last_version)).unwrap();
+        }
+        for last_version in [Some("0.3.0"), None] {
+            let error = check_peer(&peer, last_version).unwrap_err().to_string();
+            assert!(
+                error.ends_with("or stop c2 and replace its binary"),
+                "{error}"
             );
         }
     }
