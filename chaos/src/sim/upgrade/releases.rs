@@ -31,14 +31,15 @@ const fn build(version: &'static str, max_format: u32, defect: Option<Defect>) -
     }
 }
 
-pub(super) const OLD: Build = build("0.4.0", 3, None);
-pub(super) const NEW: Build = build("0.5.0", 4, None);
+// Every build runs the steps of this source tree, so none has the version of a real release.
+pub(super) const OLD: Build = build("100.0.0", 3, None);
+pub(super) const NEW: Build = build("100.1.0", 4, None);
 pub(super) const BUILDS: [Build; 5] = [
     OLD,
     NEW,
-    build("0.5.1", 4, Some(Defect::DoesNotStart)),
-    build("0.5.2", 4, Some(Defect::ExitsSoon)),
-    build("0.5.3", 4, Some(Defect::Unhealthy)),
+    build("100.1.1", 4, Some(Defect::DoesNotStart)),
+    build("100.1.2", 4, Some(Defect::ExitsSoon)),
+    build("100.1.3", 4, Some(Defect::Unhealthy)),
 ];
 
 impl Build {

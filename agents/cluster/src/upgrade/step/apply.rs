@@ -11,6 +11,7 @@ use kontiki_proto::machine::upgrade::State;
 use kontiki_proto::machine::{
     ListResponse, MachineBinary, Turn, Upgrade, UpgradeSpec, UpgradeStatus,
 };
+use semver::Version;
 
 use super::server::{describe_conflict, is_active};
 use super::{order, preflight};
@@ -22,6 +23,10 @@ use crate::upgrade::{plan, versions};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The only server of a cluster can be away for a whole failed trial, and its rollback.
 const MAX_OUTAGE: Duration = Duration::from_secs(900);
+/// Earlier versions do not report that they are on trial.
+const FIRST_TO_ANNOUNCE_TRIALS: Version = Version::new(0, 5, 0);
+/// The time in which a machine that may restart stops its previous binary.
+const RESTART_TIME: Duration = Duration::from_secs(15);
 
 /// The reply to an action is [`Reply::Done`] unless it names another.
 #[derive(Debug)]
@@ -79,12 +84,29 @@ pub(crate) fn describe_turn(upgrade: &Upgrade) -> Option<String> {
     )
 }
 
+/// Returns the turn at which `upgrade` stopped, if its machine may be on trial without saying so.
+/// Such a machine reports its previous binary both during the trial and after a rollback.
+fn unannounced_trial<'a>(upgrade: &'a Upgrade, machines: &[MachineBinary]) -> Option<&'a Turn> {
+    let turn = upgrade.turn.as_ref()?;
+    let machine = machines
+        .iter()
+        .find(|m| m.name == turn.name && m.role == turn.role)?;
+    let reported = &machine.binary.as_ref()?.version;
+    let is_possible = upgrade.state() == State::Stopped
+        && turn.phase() == Phase::Restarting
+        && *reported != upgrade.version
+        && Version::parse(reported).is_ok_and(|version| version < FIRST_TO_ANNOUNCE_TRIALS);
+    is_possible.then_some(turn)
+}
+
 pub struct Apply {
     spec: UpgradeSpec,
     release: Release,
     /// The next actions. When none is left, the command polls.
     planned: VecDeque<Action>,
     machines: Vec<MachineBinary>,
+    /// The turn that [`unannounced_trial`] has found, and the version that it tries.
+    possible_trial: Option<(Turn, String)>,
     /// The archives that the outdated machines need.
     archives: Vec<Archive>,
     id: u64,
@@ -107,6 +129,7 @@ impl Apply {
             spec,
             planned: VecDeque::from([Action::GetStatus]),
             machines: Vec::new(),
+            possible_trial: None,
             archives: Vec::new(),
             id: 0,
             last_response: None,
@@ -125,6 +148,7 @@ impl Apply {
             Ok(Reply::Done) => {}
             Ok(Reply::Status(status)) => self.begin(*status)?,
             Ok(Reply::Cluster { cluster, nodes }) => {
+                self.check_trial_is_over(&cluster, &nodes)?;
                 self.check(&cluster, &nodes)?;
                 self.create()?;
             }
@@ -161,6 +185,15 @@ impl Apply {
     }
 
     fn begin(&mut self, status: UpgradeStatus) -> Result<()> {
+        if let Some(latest) = &status.upgrade
+            && let Some(turn) = unannounced_trial(latest, &status.machines)
+            && !(turn.role == "agent" && self.spec.skip.contains(&turn.name))
+        {
+            // Until the machine has restarted, it looks like one that was rolled back.
+            self.print(format!("checking whether {} is still on trial", turn.name));
+            self.planned.push_back(Action::Sleep(RESTART_TIME));
+            self.possible_trial = Some((turn.clone(), latest.version.clone()));
+        }
         if let Some(active) = status.upgrade.filter(is_active) {
             if active.spec.as_ref() != Some(&self.spec) {
                 bail!("{}", describe_conflict(&active));
@@ -176,6 +209,33 @@ impl Apply {
         }
         self.machines = status.machines;
         self.planned.push_back(Action::ListCluster);
+        Ok(())
+    }
+
+    /// Fails while the machine runs the binary that it has not reported yet. That ends with the
+    /// trial, or when the machine is down.
+    fn check_trial_is_over(
+        &self,
+        cluster: &ListResponse,
+        nodes: &BTreeMap<String, String>,
+    ) -> Result<()> {
+        let Some((Turn { name, role, .. }, version)) = &self.possible_trial else {
+            return Ok(());
+        };
+        let runs_it = if role == "agent" {
+            nodes.get(name) == Some(version)
+        } else {
+            plan::upgrade_order(cluster)
+                .into_iter()
+                .any(|(other, member)| {
+                    other == name.as_str() && member.answers && member.version == *version
+                })
+        };
+        ensure!(
+            !runs_it,
+            "{name} may still be on trial; wait until it has kept {version} or rolled back, and \
+             repeat the command"
+        );
         Ok(())
     }
 
@@ -259,6 +319,7 @@ impl Apply {
 mod tests {
     use kontiki_proto::machine::{Machine, Member};
 
+    use super::super::order::tests::machine;
     use super::*;
     use crate::upgrade::release::checksums::tests::checksums_of;
 
@@ -310,6 +371,72 @@ mod tests {
                 error.starts_with(cause) && error.contains("backup"),
                 "{error}"
             );
+        }
+    }
+
+    /// Returns whether the command waits and then refuses, after an upgrade to 0.5.0 was cancelled
+    /// while c1 restarted. `running` is `None` if c1 is down.
+    fn is_held_back(role: &str, reported: &str, running: Option<&str>) -> bool {
+        let mut apply = Apply::new(UpgradeSpec {
+            checksums: checksums_of(&["kontiki-0.5.0-linux-x86_64.tar.gz"]),
+            ..UpgradeSpec::default()
+        })
+        .unwrap();
+        let cancelled = Upgrade {
+            version: "0.5.0".into(),
+            state: State::Stopped.into(),
+            turn: Some(Turn {
+                name: "c1".into(),
+                role: role.into(),
+                phase: Phase::Restarting.into(),
+                ..Turn::default()
+            }),
+            ..Upgrade::default()
+        };
+        let status = Reply::Status(Box::new(UpgradeStatus {
+            upgrade: Some(cancelled),
+            machines: vec![machine(role, "c1", reported)],
+            ..UpgradeStatus::default()
+        }));
+        let mut step = |reply| apply.step(Ok(reply), Duration::ZERO);
+        assert!(step(Reply::Done).unwrap().is_continue());
+        let mut action = step(status).unwrap();
+        let mut has_waited = false;
+        while !matches!(action, ControlFlow::Continue(Action::ListCluster)) {
+            has_waited |= matches!(action, ControlFlow::Continue(Action::Sleep(_)));
+            action = step(Reply::Done).unwrap();
+        }
+        let member = Machine {
+            name: "c1".into(),
+            member: Some(Member {
+                answers: running.is_some(),
+                version: running.unwrap_or("0.5.0").into(),
+                ..Member::default()
+            }),
+            ..Machine::default()
+        };
+        let node = running.map(|version| ("c1".to_owned(), version.to_owned()));
+        let listed = step(Reply::Cluster {
+            cluster: ListResponse {
+                machines: vec![member],
+                ..ListResponse::default()
+            },
+            nodes: node.into_iter().collect(),
+        });
+        has_waited
+            && listed.is_err_and(|error| error.to_string().starts_with("c1 may still be on trial"))
+    }
+
+    #[test]
+    fn unannounced_trial_holds_an_upgrade_back_only_while_its_binary_runs() {
+        for role in ["server", "agent"] {
+            assert!(is_held_back(role, "0.4.0", Some("0.5.0")));
+            assert!(!is_held_back(role, "0.5.0", Some("0.5.0")), "it has passed");
+            assert!(
+                !is_held_back(role, "0.4.0", Some("0.4.0")),
+                "it was rolled back"
+            );
+            assert!(!is_held_back(role, "0.4.0", None), "it is down");
         }
     }
 }

@@ -13,8 +13,8 @@ use crate::upgrade::release::keys::ReleaseKeys;
 
 /// Machines with the same problem are listed together, up to this many.
 const MAX_NAMES: usize = 10;
-const NOT_REPORTED: &str = "it has not reported its binary, so it is down or runs a version \
-    before 0.4.0: start it, or upgrade it to 0.4.0 by hand";
+const NOT_REPORTED: &str = "it has not reported its binary, so it is down, runs a version before \
+    0.4.0, or is still on trial: start it, upgrade it to 0.4.0 by hand, or wait";
 
 fn check_machine(machine: &MachineBinary, spec: &UpgradeSpec, release: &Release) -> Result<()> {
     let binary = machine.binary.as_ref().context(NOT_REPORTED)?;
