@@ -183,16 +183,21 @@ impl<S: Service> Driver<'_, S> {
 
     async fn observe(&mut self) -> Result<Reply> {
         let installation = Installation::of_this_service(S::SECTION).ok();
+        let notice = *self.notice.borrow();
         let mut trial = None;
         if let Some(installation) = &installation {
-            self.query_packages(installation).await;
             trial = Trial::read(&installation.state_dir())?;
+            // An old timeout must not fail the turn. In a trial, a query would delay health reports.
+            if notice.is_own_turn && trial.is_none() && self.package_obstacle.is_some() {
+                self.next_package_query = Some(Instant::now());
+            }
+            self.query_packages(installation).await;
         }
         Ok(Reply::Observed(Box::new(Observed {
             installation,
             trial,
             binary: self.describe_binary(),
-            notice: *self.notice.borrow(),
+            notice,
         })))
     }
 
