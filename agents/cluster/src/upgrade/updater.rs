@@ -79,9 +79,9 @@ async fn clean_up(installation: Installation) -> Result<()> {
     spawn_blocking(move || trial::clean_up(&installation)).await?
 }
 
-async fn prepare(installation: Installation, archive: &Archive) -> Result<()> {
+async fn prepare(installation: Installation, version: &str, user: &str) -> Result<()> {
     installation.check_not_packaged().await?;
-    tracing::info!(archive = archive.name, "upgrading this machine");
+    tracing::info!(version, user, "upgrading this machine");
     let dir = installation.state_dir();
     clean_up(installation).await?;
     create_private_dir(&dir)
@@ -172,7 +172,7 @@ impl<S: Service> Driver<'_, S> {
                 });
                 return Ok(Reply::Progress(Box::new(status.await?)));
             }
-            Action::Prepare(archive) => prepare(installation()?, &archive).await?,
+            Action::Prepare { version, user } => prepare(installation()?, &version, &user).await?,
             Action::Download(archive) => return self.download(&installation()?, &archive).await,
             Action::Stage(archive) => return stage(&installation()?, &archive).await,
             Action::CheckHealth => return Ok(Reply::Health(self.check_health().await)),

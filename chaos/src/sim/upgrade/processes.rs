@@ -73,7 +73,7 @@ fn perform(
         }
         Action::Sleep(_) => {}
         Action::Warn(message) => cluster.faults.log(machine.name, message),
-        Action::CleanUp | Action::Prepare(_) => machine.clean_up(),
+        Action::CleanUp | Action::Prepare { .. } => machine.clean_up(),
         Action::ReportHealth(_) => {
             machine.services[service].health_file = Some(HealthReport {
                 version: build.version.into(),

@@ -71,7 +71,10 @@ pub enum Action {
     /// Replies with [`Reply::Progress`].
     Report(ProgressReport),
     /// Cleans up for a download, unless a package owns the binary.
-    Prepare(Archive),
+    Prepare {
+        version: String,
+        user: String,
+    },
     /// Continues the download for a few seconds. Replies with [`Reply::Downloaded`].
     Download(Archive),
     /// Verifies the archive, and unpacks its binary. Replies with [`Reply::Staged`].
@@ -311,7 +314,10 @@ impl Updater {
             outcome: Outcome::Pending,
         };
         self.planned = VecDeque::from([
-            Action::Prepare(archive.clone()),
+            Action::Prepare {
+                version: trial.version.clone(),
+                user: upgrade.user,
+            },
             report(upgrade.id, Phase::Downloading, String::new()),
             Action::Download(archive.clone()),
         ]);
