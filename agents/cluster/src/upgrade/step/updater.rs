@@ -117,6 +117,10 @@ pub struct Updater {
     /// The ID of the upgrade that fails if an action does.
     upgrade_id: Option<u64>,
     turn: Option<Turn>,
+    /// The ID of the upgrade whose turn has failed, until its files are removed.
+    abandoned_id: Option<u64>,
+    /// Whether the previous action removes those files.
+    is_cleaning_up: bool,
     /// The binary that the servers have, or will have after the planned actions, and the epoch.
     reported: Option<(Binary, u64)>,
     /// Whether this process has dealt with what an interrupted one left behind.
@@ -160,6 +164,8 @@ impl Updater {
             planned: VecDeque::new(),
             upgrade_id: None,
             turn: None,
+            abandoned_id: None,
+            is_cleaning_up: false,
             reported: None,
             has_resumed: false,
             backoff: RETRY_BACKOFF,
@@ -169,6 +175,9 @@ impl Updater {
 
     /// Takes the result of the previous action, or at first [`Reply::Done`], and returns the next.
     pub fn step(&mut self, reply: Result<Reply>) -> Action {
+        if std::mem::take(&mut self.is_cleaning_up) && reply.is_ok() {
+            self.abandoned_id = None;
+        }
         if let Err(error) = reply.and_then(|reply| self.advance(reply)) {
             self.fail(&error);
         }
@@ -176,6 +185,7 @@ impl Updater {
             self.upgrade_id = None;
             return Action::Observe;
         };
+        self.is_cleaning_up = matches!(action, Action::CleanUp | Action::Prepare { .. });
         // A plan ends with a sleep, so all its other actions have succeeded.
         if matches!(action, Action::Sleep(_)) && !self.has_failed {
             self.backoff.reset();
@@ -201,16 +211,21 @@ impl Updater {
         self.reported = None;
         self.has_failed = true;
         let upgrade_id = self.upgrade_id.take();
-        if upgrade_id.is_some() && self.observed.installation.is_some() {
-            self.planned.push_back(Action::CleanUp);
-        }
-        if let Some(id) = upgrade_id.filter(|_| !error.is::<Interrupted>()) {
+        let failed_id = upgrade_id.filter(|_| !error.is::<Interrupted>());
+        // The report comes first, because a clean-up that fails would drop it.
+        if let Some(id) = failed_id {
             let detail = format!("{error:#}. The machine was not changed");
             self.planned.extend([
                 Action::Warn(format!("cannot upgrade: {error:#}")),
                 report(id, Phase::Failed, detail),
-                Action::Sleep(IDLE_INTERVAL),
             ]);
+        }
+        if upgrade_id.is_some() && self.observed.installation.is_some() {
+            self.abandoned_id = upgrade_id;
+            self.planned.push_back(Action::CleanUp);
+        }
+        if failed_id.is_some() {
+            self.planned.push_back(Action::Sleep(IDLE_INTERVAL));
             return;
         }
         if self.backoff.failures() == FAILURES_BEFORE_WARNING {
@@ -227,6 +242,10 @@ impl Updater {
         self.has_failed = false;
         let mut interval = IDLE_INTERVAL;
         match trial {
+            // Its file was written, but its supervisor could not be started.
+            Some(trial) if self.abandoned_id == Some(trial.upgrade_id) => {
+                self.planned.push_back(Action::CleanUp);
+            }
             Some(trial) if trial.sections.iter().any(|name| name == self.section) => {
                 self.attend(trial);
                 interval = BUSY_INTERVAL;
@@ -241,6 +260,9 @@ impl Updater {
                 self.report_binary(self.observed.binary.clone());
                 if self.observed.notice.is_own_turn {
                     self.planned.push_back(Action::GetTurn);
+                }
+                if self.abandoned_id.is_some() {
+                    self.planned.push_back(Action::CleanUp);
                 }
             }
         }
@@ -416,5 +438,71 @@ mod tests {
         assert!(accept("99.0.0", |spec| spec.checksums.push('\n')).contains("not signed"));
         assert!(accept("0.0.1", |_| {}).contains("add --allow-downgrade"));
         assert_eq!(accept("0.0.1", |spec| spec.allow_downgrade = true), "0.0.1");
+    }
+
+    /// Runs an updater that starts and then gets one turn, and returns its first 60 actions.
+    /// `is_failing` selects the actions that fail.
+    fn take_turn(
+        section: &'static str,
+        mut is_failing: impl FnMut(&Action) -> bool,
+    ) -> Vec<Action> {
+        let checksums = checksums_of(&["kontiki-2.0.0-linux-x86_64.tar.gz"]);
+        let (key, signature) = sign(&checksums);
+        let mut upgrade = Some(Box::new(Upgrade {
+            spec: Some(UpgradeSpec {
+                checksums,
+                signature: signature.into(),
+                ..Default::default()
+            }),
+            ..Upgrade::default()
+        }));
+        let mut updater = Updater::new(section);
+        let mut reply = Ok(Reply::Done);
+        let mut actions = Vec::new();
+        for _ in 0..60 {
+            let action = updater.step(reply);
+            reply = match &action {
+                action if is_failing(action) => Err(anyhow::anyhow!("the disk is full")),
+                Action::Observe => Ok(Reply::Observed(Box::new(Observed {
+                    installation: Some(Installation::default()),
+                    trial: None,
+                    binary: Binary {
+                        version: "1.0.0".into(),
+                        platform: "linux-x86_64".into(),
+                        release_keys: key.clone(),
+                        ..Binary::default()
+                    },
+                    notice: Notice {
+                        is_own_turn: !actions.is_empty(),
+                        epoch: 0,
+                    },
+                }))),
+                Action::GetTurn => Ok(Reply::Turn(upgrade.take())),
+                _ => Ok(Reply::Done),
+            };
+            actions.push(action);
+        }
+        actions
+    }
+
+    #[test]
+    fn failed_turn_is_reported_before_its_clean_up_which_is_retried() {
+        let mut clean_ups = 0;
+        let actions = take_turn("agent", |action| match action {
+            // The first is that of a starting process.
+            Action::CleanUp => {
+                clean_ups += 1;
+                matches!(clean_ups, 2 | 3)
+            }
+            action => matches!(action, Action::Download(_)),
+        });
+        assert_eq!(clean_ups, 4, "{actions:?}");
+        let is_reported = actions.iter().any(|action| {
+            let Action::Report(sent) = action else {
+                return false;
+            };
+            sent.phase() == Phase::Failed && sent.detail.starts_with("the disk is full")
+        });
+        assert!(is_reported, "{actions:?}");
     }
 }
