@@ -33,6 +33,15 @@ pub(crate) fn unstored_network() -> ClusterNetwork {
     ClusterNetwork::default()
 }
 
+/// Returns the text of a `config.yaml` without the first line that 0.2.0 generated, which is not a
+/// comment of the user.
+pub(crate) fn without_old_config_header(text: &str) -> &str {
+    text.trim_start_matches(
+        "# Every flag of `kontiki server` and `kontiki agent` can stand here: \
+         `kontiki config check --all` lists them.\n",
+    )
+}
+
 /// Closes an existing store's directory to other users. Earlier releases created it readable.
 pub fn restrict_access(dir: &Path) -> Result<()> {
     let metadata = dir.metadata();

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use yaml_serde::{Mapping, Value};
 
 use crate::host::files::{read_text, write_private};
+use crate::migrations::without_old_config_header;
 
 /// The commands that have a section.
 pub const SECTIONS: [&str; 2] = ["server", "agent"];
@@ -88,7 +89,7 @@ impl ConfigFile {
         );
         if !parse_sections(&text).is_ok_and(|parsed| parsed == merged) {
             text = format!("{HEADER}{}", kontiki_base::yaml::to_string(&merged)?);
-            if self.text.trim_start_matches(HEADER).contains('#') {
+            if without_old_config_header(self.text.trim_start_matches(HEADER)).contains('#') {
                 let backup = self.path.with_extension("yaml.before");
                 write_private(&backup, &self.text)?;
                 eprintln!(
@@ -157,5 +158,23 @@ mod tests {
             SECTIONS.map(|name| file.section(name).cloned()),
             [Some(with_name("007")), Some(with_name("007"))]
         );
+    }
+
+    #[test]
+    fn header_of_0_2_0_is_not_a_user_comment() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.yaml");
+        let text = "# Every flag of `kontiki server` and `kontiki agent` can stand here: \
+            `kontiki config check --all` lists them.\nserver:\n  name: a\n";
+        std::fs::write(&path, text).unwrap();
+        let settings = Settings::from_iter([("name".into(), "b".into())]);
+
+        ConfigFile::read(&path)
+            .unwrap()
+            .write("server", &settings)
+            .unwrap();
+
+        assert!(std::fs::read_to_string(&path).unwrap().starts_with(HEADER));
+        assert!(!dir.path().join("config.yaml.before").exists());
     }
 }
