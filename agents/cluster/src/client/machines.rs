@@ -73,8 +73,8 @@ pub(crate) fn server_urls(description: &Description) -> Vec<String> {
 #[error("{description}")]
 pub struct ServerFailure {
     description: String,
-    /// Whether a server answered with a certificate that is not valid.
-    pub has_invalid_certificate: bool,
+    /// Whether a server was reached, but TLS failed.
+    pub has_tls_error: bool,
 }
 
 fn describe_failure(url: &str, status: &Status) -> ServerFailure {
@@ -88,10 +88,9 @@ fn describe_failure(url: &str, status: &Status) -> ServerFailure {
     } else {
         ""
     };
-    let tls_error = tls_error(status);
     ServerFailure {
         description: format!("{url}: {message}{hint}"),
-        has_invalid_certificate: matches!(tls_error, Some(rustls::Error::InvalidCertificate(_))),
+        has_tls_error: tls_error(status).is_some(),
     }
 }
 
@@ -99,7 +98,7 @@ fn all_failed_error(failures: &[ServerFailure]) -> anyhow::Error {
     let lines: String = failures.iter().map(|f| format!("\n  {f}")).collect();
     anyhow::Error::new(ServerFailure {
         description: format!("the request failed on every server:{lines}"),
-        has_invalid_certificate: failures.iter().any(|f| f.has_invalid_certificate),
+        has_tls_error: failures.iter().any(|f| f.has_tls_error),
     })
 }
 
@@ -307,4 +306,31 @@ pub async fn list_machines(kube: &KubeArgs) -> Result<pb::ListResponse> {
         .0
         .call(async |mut server| server.list(Nothing {}).await)
         .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_tls_error_is_flagged_and_only_a_time_error_blames_the_clocks() {
+        let describe = |error: std::io::Error| {
+            let failure = describe_failure("https://c1", &Status::from_error(Box::new(error)));
+            (
+                failure.has_tls_error,
+                failure.description.contains("clocks"),
+            )
+        };
+        let other_cluster = rustls::Error::General("another CA".into());
+        let expired = rustls::Error::InvalidCertificate(rustls::CertificateError::Expired);
+        assert_eq!(
+            describe(std::io::Error::other(other_cluster)),
+            (true, false)
+        );
+        assert_eq!(describe(std::io::Error::other(expired)), (true, true));
+        assert_eq!(
+            describe(std::io::ErrorKind::TimedOut.into()),
+            (false, false)
+        );
+    }
 }

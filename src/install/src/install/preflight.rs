@@ -21,7 +21,7 @@ const DESCRIBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Adds a likely cause to the error of a first connection to the cluster.
 pub(super) fn with_advertise_hint(error: anyhow::Error) -> anyhow::Error {
     let failure = error.downcast_ref::<ServerFailure>();
-    if failure.is_none_or(|failure| failure.has_invalid_certificate) {
+    if failure.is_none_or(|failure| failure.has_tls_error) {
         return error;
     }
     anyhow::anyhow!(
