@@ -99,15 +99,12 @@ async fn stage(installation: &Installation, archive: &Archive) -> Result<Reply> 
     Ok(Reply::Staged(inspection))
 }
 
-fn begin(mut trial: Trial, section: &str) -> Result<()> {
+fn is_agent_active(installation: &Installation) -> bool {
+    installation.runs("agent") && systemctl(&["is-active", "kontiki-agent.service"]).is_ok()
+}
+
+fn begin(trial: &Trial, section: &str) -> Result<()> {
     trial.installation.check_replaceable(section)?;
-    // An agent that somebody has stopped stays stopped.
-    if section == "server"
-        && trial.installation.runs("agent")
-        && systemctl(&["is-active", "kontiki-agent.service"]).is_ok()
-    {
-        trial.sections.push("agent".into());
-    }
     trial.begin()
 }
 
@@ -176,7 +173,14 @@ impl<S: Service> Driver<'_, S> {
             Action::Download(archive) => return self.download(&installation()?, &archive).await,
             Action::Stage(archive) => return stage(&installation()?, &archive).await,
             Action::CheckHealth => return Ok(Reply::Health(self.check_health().await)),
-            Action::BeginTrial(trial) => spawn_blocking(move || begin(trial, S::SECTION)).await??,
+            Action::CheckAgent => {
+                let installation = installation()?;
+                let is_active = spawn_blocking(move || is_agent_active(&installation)).await?;
+                return Ok(Reply::Agent { is_active });
+            }
+            Action::BeginTrial(trial) => {
+                spawn_blocking(move || begin(&trial, S::SECTION)).await??
+            }
         }
         Ok(Reply::Done)
     }

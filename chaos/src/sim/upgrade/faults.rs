@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
 
+use kontiki_experiment::fault::FaultKind;
+
 use crate::sim::runtime::rng::RngStream;
 
 pub(super) const TICK: Duration = Duration::from_millis(500);
@@ -15,6 +17,8 @@ pub(super) enum Disturbance {
     Crash,
     PowerLoss,
     Partition,
+    /// The files of an upgrade cannot be written or removed. The store is not affected.
+    DiskFull,
     LeaderChange,
     LostRequest,
     LostWrite,
@@ -30,14 +34,19 @@ pub(super) enum Disturbance {
 }
 
 /// Each kind with its name, and its probability in parts per million at each opportunity.
-const RATES: [(Disturbance, &str, u32); 14] = [
-    (Disturbance::Crash, "crash", 3_000),
-    (Disturbance::PowerLoss, "power-loss", 1_000),
-    (Disturbance::Partition, "partition", 1_000),
+const RATES: [(Disturbance, &str, u32); 15] = [
+    (Disturbance::Crash, FaultKind::Crash.name(), 3_000),
+    (Disturbance::PowerLoss, FaultKind::PowerLoss.name(), 1_000),
+    (Disturbance::Partition, FaultKind::Partition.name(), 1_000),
+    (Disturbance::DiskFull, FaultKind::DiskFull.name(), 1_000),
     (Disturbance::LeaderChange, "leader-change", 20_000),
     (Disturbance::LostRequest, "lost-request", 20_000),
     (Disturbance::LostWrite, "lost-write", 30_000),
-    (Disturbance::LostResponse, "lost-response", 30_000),
+    (
+        Disturbance::LostResponse,
+        FaultKind::LostResponse.name(),
+        30_000,
+    ),
     (Disturbance::LateWrite, "late-write", 30_000),
     (Disturbance::BrokenRelease, "broken-release", 400_000),
     (Disturbance::KilledCommand, "killed-command", 10_000),

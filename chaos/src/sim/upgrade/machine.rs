@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use kontiki_cluster::upgrade::step::coordinator::Coordinator;
 use kontiki_cluster::upgrade::step::{supervisor, updater};
 use kontiki_cluster::upgrade::trial::{HealthReport, Outcome, Trial};
@@ -60,6 +60,7 @@ pub(super) struct Machine {
     pub(super) supervisor_starts_at: Option<Duration>,
     /// The names of the archives that a server has.
     pub(super) archives: Vec<String>,
+    disk_full_until: Duration,
     isolated_until: Duration,
     pub(super) is_connected: bool,
 }
@@ -129,6 +130,7 @@ impl Machine {
             supervisor: None,
             supervisor_starts_at: None,
             archives: Vec::new(),
+            disk_full_until: Duration::ZERO,
             isolated_until: Duration::ZERO,
             is_connected: true,
         }
@@ -162,6 +164,9 @@ impl Machine {
         if faults.hits_more(Disturbance::Partition, self.name, factor) {
             self.isolated_until = faults.after(1, 60);
         }
+        if faults.hits_more(Disturbance::DiskFull, self.name, factor) {
+            self.disk_full_until = faults.after(1, 30);
+        }
         self.is_connected = now >= self.isolated_until;
         if self.supervisor.is_some() && faults.hits_more(Disturbance::Crash, self.name, factor) {
             self.supervisor = None;
@@ -174,6 +179,11 @@ impl Machine {
             }
             service.tick(self.installed, format, now);
         }
+    }
+
+    pub(super) fn check_disk(&self, now: Duration) -> Result<()> {
+        ensure!(now >= self.disk_full_until, "the disk is full");
+        Ok(())
     }
 
     pub(super) fn clean_up(&mut self) {

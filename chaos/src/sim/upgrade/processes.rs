@@ -41,6 +41,17 @@ pub(super) fn step_updater(cluster: &mut Cluster, (machine, service): (usize, us
     }
 }
 
+fn writes_to_disk(action: &Action) -> bool {
+    matches!(
+        action,
+        Action::CleanUp
+            | Action::Prepare { .. }
+            | Action::Stage(_)
+            | Action::BeginTrial(_)
+            | Action::ReportHealth(_)
+    )
+}
+
 fn perform(
     cluster: &mut Cluster,
     (index, service): (usize, usize),
@@ -56,6 +67,9 @@ fn perform(
     let build = process.build;
     let is_healthy = has_leader && machine.is_connected && build.defect != Some(Defect::Unhealthy);
     let health = || is_healthy.then_some(()).context("it cannot serve");
+    if writes_to_disk(&action) {
+        machine.check_disk(now)?;
+    }
     match action {
         Action::Observe => {
             return Ok(Reply::Observed(Box::new(Observed {
@@ -95,11 +109,12 @@ fn perform(
             }));
         }
         Action::CheckHealth => return Ok(Reply::Health(health())),
-        Action::BeginTrial(mut trial) => {
-            let others = machine.services.iter().skip(service + 1);
-            trial
-                .sections
-                .extend(others.map(|it| it.section.to_owned()));
+        // Nobody stops a simulated agent.
+        Action::CheckAgent => {
+            let is_active = machine.services.iter().any(|it| it.section == "agent");
+            return Ok(Reply::Agent { is_active });
+        }
+        Action::BeginTrial(trial) => {
             cluster.faults.log(
                 machine.name,
                 format_args!("begins the trial of {}", trial.version),
@@ -201,9 +216,14 @@ fn supervise(
     action: supervisor::Action,
 ) -> Result<supervisor::Reply> {
     use supervisor::Action;
+    let disk = machine.check_disk(faults.now);
     let mut services = machine.services.iter_mut();
     match action {
+        Action::TryWrite(_) if disk.is_err() => {
+            faults.log(machine.name, "cannot record the rollback");
+        }
         Action::Write(trial) | Action::TryWrite(trial) => {
+            disk?;
             faults.log(
                 machine.name,
                 format_args!("its trial is {:?}", trial.outcome),

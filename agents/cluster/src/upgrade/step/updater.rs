@@ -81,6 +81,8 @@ pub enum Action {
     Stage(Archive),
     /// Replies with [`Reply::Health`].
     CheckHealth,
+    /// Replies with [`Reply::Agent`].
+    CheckAgent,
     /// Hands the staged binary over to the supervisor.
     BeginTrial(Trial),
 }
@@ -98,6 +100,10 @@ pub enum Reply {
     },
     Staged(Inspection),
     Health(Result<()>),
+    Agent {
+        /// Whether an agent runs from the same binary, and nobody has stopped it.
+        is_active: bool,
+    },
 }
 
 /// The turn that the updater is taking.
@@ -395,11 +401,19 @@ impl Updater {
                 if let Some(binary) = &turn.staged {
                     binary.check(&turn.trial.version, status.format)?;
                     if granted == Phase::Restarting {
-                        let begin = Action::BeginTrial(turn.trial.clone());
-                        self.planned = VecDeque::from([begin, Action::Sleep(IDLE_INTERVAL)]);
-                        self.turn = None;
+                        self.planned = VecDeque::from([Action::CheckAgent]);
                     }
                 }
+            }
+            Reply::Agent { is_active } => {
+                let mut trial = turn.trial.clone();
+                // An agent that somebody has stopped stays stopped.
+                if self.section == "server" && is_active {
+                    trial.sections.push("agent".into());
+                }
+                self.planned
+                    .extend([Action::BeginTrial(trial), Action::Sleep(IDLE_INTERVAL)]);
+                self.turn = None;
             }
             Reply::Done | Reply::Observed(_) | Reply::Turn(_) => {}
         }
@@ -504,5 +518,35 @@ mod tests {
             sent.phase() == Phase::Failed && sent.detail.starts_with("the disk is full")
         });
         assert!(is_reported, "{actions:?}");
+    }
+
+    #[test]
+    fn trial_of_a_server_includes_its_agent_unless_that_is_stopped() {
+        for (section, is_active, expected) in [
+            ("server", true, "server agent"),
+            ("server", false, "server"),
+            ("agent", true, "agent"),
+        ] {
+            let checksums = checksums_of(&["kontiki-2.0.0-linux-x86_64.tar.gz"]);
+            let mut updater = Updater::new(section);
+            updater.turn = Some(Turn {
+                archive: Release::parse(&checksums).unwrap().archives.remove(0),
+                trial: Trial {
+                    upgrade_id: 1,
+                    installation: Installation::default(),
+                    version: "2.0.0".into(),
+                    sections: vec![section.into()],
+                    timeout_seconds: 1,
+                    min_ready_seconds: 0,
+                    attempts: 0,
+                    outcome: Outcome::Pending,
+                },
+                staged: None,
+            });
+            let Action::BeginTrial(trial) = updater.step(Ok(Reply::Agent { is_active })) else {
+                panic!("the {section} has not begun its trial");
+            };
+            assert_eq!(trial.sections.join(" "), expected);
+        }
     }
 }
