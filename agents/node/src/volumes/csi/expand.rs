@@ -255,7 +255,7 @@ impl MountedVolume<'_> {
     async fn get_pvc(&self) -> Option<PersistentVolumeClaim> {
         let (namespace, name) = self.record.grows.as_ref()?;
         // A driver refuses to expand a volume that a reboot has unmounted, and that error is final.
-        if self.record.boot_id != in_use::current_boot_id() {
+        if self.record.boot_id != in_use::current_boot_id().await {
             return None;
         }
         let key = ObjectKey::new(namespace, name);

@@ -40,8 +40,10 @@ pub(super) async fn lock_volume(volume_handle: &str) -> OwnedMutexGuard<()> {
     VOLUME_LOCKS.lock(volume_handle.as_ref()).await
 }
 
-pub(super) fn current_boot_id() -> Option<String> {
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
+
+pub(super) async fn current_boot_id() -> Option<String> {
+    let id = tokio::fs::read_to_string(BOOT_ID_FILE).await;
     Some(id.ok()?.trim().to_owned())
 }
 
@@ -184,7 +186,8 @@ pub(crate) fn add_missing_boot_ids(root_dir: &RootDir) -> io::Result<()> {
     for pod_dir in checkpoint::list(&root_dir.join("pods"))? {
         for (dir, mut record) in pod_records(&pod_dir).into_iter().flatten().flatten() {
             if record.grows.is_some() && record.boot_id.is_none() {
-                record.boot_id = current_boot_id();
+                let boot_id = std::fs::read_to_string(BOOT_ID_FILE).ok();
+                record.boot_id = boot_id.map(|id| id.trim().to_owned());
                 // The agent must start on a full disk, so that it can free space.
                 if let Err(error) = checkpoint::write(&dir.join(RECORD_FILE), &record) {
                     tracing::warn!(

@@ -319,7 +319,7 @@ pub(in crate::volumes) async fn publish(
     publish_and_record(&driver, request, &mut record, &record_file).await?;
     if let Some(claim) = claim.filter(|_| writable) {
         record.grows = Some((claim.namespace, claim.name));
-        record.boot_id = in_use::current_boot_id();
+        record.boot_id = in_use::current_boot_id().await;
         checkpoint::save(&record_file, &record).await?;
         drop(guard);
         Box::pin(expand::expand_before_start(

@@ -494,7 +494,7 @@ async fn hung_volume_does_not_delay_the_expansion_of_others() {
         ("persistentvolumes//hung".into(), pv),
     ]);
     let file = "pods/q/volumes/kubernetes.io~csi/hung/vol_data.json";
-    let boot_id = crate::volumes::csi::in_use::current_boot_id();
+    let boot_id = crate::volumes::csi::in_use::current_boot_id().await;
     let record = json!({"volume": "hung", "grows": ["d", "hung"], "boot_id": boot_id});
     crate::host::checkpoint::write(&f.root_dir.join(file), &record).unwrap();
     let _hung_call = crate::volumes::csi::in_use::lock_volume("hung").await;
