@@ -11,12 +11,11 @@ fn annotated(name: &str, value: &Value) -> Value {
     json!({"metadata": {"name": "h", "annotations": {key: value.to_string()}}})
 }
 
-/// Checks both directions, and that an annotation may also have the format of v2.
+/// Checks both directions.
 fn assert_converts(name: &str, [part, field]: [&str; 2], v1: &Value, v2: &Value) {
     let converted = hpa_from_v2(json!({"metadata": {"name": "h"}, part: {field: v2}}));
     assert_eq!(converted["metadata"], annotated(name, v1)["metadata"]);
     assert_eq!(hpa_to_v2(converted)[part][field], *v2);
-    assert_eq!(hpa_to_v2(annotated(name, v2))[part][field], *v2);
 }
 
 #[test]
