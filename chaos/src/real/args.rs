@@ -53,8 +53,8 @@ pub struct RealArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "target")]
     pub earlier: Option<PathBuf>,
 
-    /// Start servers and nodes with flags instead of `install`, with a plaintext store. This is
-    /// automatic for binaries that have no `install` command
+    /// Start servers and nodes with flags instead of `install`. This is automatic for binaries
+    /// that have no `install` command
     #[arg(long, conflicts_with = "target")]
     pub by_flags: bool,
 

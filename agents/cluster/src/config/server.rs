@@ -77,7 +77,7 @@ pub struct MemberArgs {
     #[arg(long, help_heading = heading::STORE)]
     pub client_tls: bool,
 
-    /// Time without a leader after which a member starts an election. A bare number is in
+    /// Minimum time without a leader before a member starts an election. A bare number is in
     /// milliseconds
     #[arg(long, value_name = "DURATION", default_value = "700ms", value_parser = parse_millis)]
     #[arg(help_heading = heading::STORE)]
