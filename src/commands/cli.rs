@@ -6,7 +6,7 @@ use clap::{Args, Parser, Subcommand};
 use kontiki_bench::command::BenchArgs;
 use kontiki_bench::demo::DemoArgs;
 use kontiki_chaos::cli::ChaosArgs;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_cluster::config::agent::AgentArgs;
 use kontiki_cluster::config::kube_apiserver::KubeApiserverArgs;
 use kontiki_cluster::config::server::ServerArgs;

@@ -2,11 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Subcommand;
+use kontiki_cli::{OutputArgs, format_table};
+use kontiki_client::json::{list_at, str_at};
 use kontiki_client::kube::{KubeClient, Method, StatusError};
-use kontiki_cluster::cli::{OutputArgs, format_table};
 use kontiki_cluster::client::machines::{connect, list_machines};
 use kontiki_cluster::client::select::KubeArgs;
-use kontiki_cluster::json::{list_at, str_at};
 use kontiki_cluster::pki::certificate::format_time;
 use kontiki_cluster::pki::token::Role;
 use kontiki_control::plural::counted;

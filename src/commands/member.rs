@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
-use kontiki_cluster::cli::{OutputArgs, format_table};
+use kontiki_cli::{OutputArgs, format_table};
 use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_cluster::client::members::MemberClient;
 use kontiki_proto::etcd::etcdserverpb as pb;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_cluster::host::paths::default_config_path;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_tools::support_bundle::{self, Host};

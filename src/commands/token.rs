@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::Subcommand;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_cluster::client::machines::connect;
 use kontiki_cluster::client::select::KubeArgs;
 use kontiki_cluster::config::machine::parse_lifetime;

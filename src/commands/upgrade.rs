@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
-use kontiki_cluster::cli::{OutputArgs, print_json};
+use kontiki_cli::{OutputArgs, print_json};
 use kontiki_cluster::client::etcd::Credentials;
 use kontiki_cluster::client::machines::list_machines;
 use kontiki_cluster::client::select::KubeArgs;

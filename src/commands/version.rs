@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::Args;
 use kontiki_base::build_info::BuildInfo;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use serde::Serialize;
 use serde_json::{Value, json};
 

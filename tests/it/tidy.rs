@@ -15,6 +15,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("proto/machinery", ""),
     ("proto/tree", ""),
     ("proto/base", "machinery"),
+    ("proto/cli", "machinery"),
     ("proto/experiment", "machinery"),
     ("proto", "machinery base"),
     ("store/histogram", ""),
@@ -29,16 +30,19 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("agents/node", "machinery base proto experiment model client"),
     ("agents/control", "machinery base model"),
     ("agents", "machinery base proto experiment control client"),
-    ("agents/cluster", "machinery base proto store registry apiserver control client node agents"),
-    ("src/install", "base machinery proto store registry tree apiserver control client node cluster"),
+    ("agents/cluster", "machinery base cli proto store registry apiserver control client node \
+        agents"),
+    ("src/install", "machinery base cli tree proto store registry apiserver control client node \
+        cluster"),
     ("src/server", "machinery base proto store registry apiserver control client node agents \
         cluster"),
-    ("src/tools", "machinery base tree proto store registry apiserver control client cluster server"),
+    ("src/tools", "machinery base cli tree proto store registry apiserver control client cluster \
+        server"),
     ("src/local", "machinery base proto control client node cluster"),
     // The checkers must share no code with the state machine, so `mvcc` is missing here.
-    ("chaos", "machinery base proto experiment store apiserver control client node agents cluster \
-        server local"),
-    ("tests/bench", "machinery base tree proto store registry control client cluster local"),
+    ("chaos", "machinery base cli proto experiment store apiserver control client node agents \
+        cluster server local"),
+    ("tests/bench", "machinery base cli tree proto store registry control client cluster local"),
     ("tests/figures", ""),
     ("tests/manual", ""),
     ("tests/skip", ""),

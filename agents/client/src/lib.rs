@@ -5,6 +5,7 @@
 //! - [`reflector`]: the list-and-watch loop.
 //! - [`rest`]: REST requests over the gRPC client's connections.
 //! - [`kube`]: the HTTP client of commands and benchmarks, which works with any Kubernetes server.
+//! - [`json`]: the fields of its responses.
 //! - [`kubeconfig`]: reads and edits kubeconfig files.
 //! - [`connector`]: connects to a kubeconfig's servers, and renews its credentials.
 //! - [`transport`]: connections to the servers, over TLS or a simulated network.
@@ -25,6 +26,7 @@ pub mod error;
 pub mod events;
 pub mod feed;
 pub mod headers;
+pub mod json;
 pub mod kube;
 pub mod kubeconfig;
 pub mod metrics;

@@ -3,8 +3,6 @@
 //!
 //! Each module imports only modules that are listed before it.
 //!
-//! - `cli`: the output formats that all commands share.
-//! - `json`: the fields of API responses.
 //! - `host`: this machine's name, addresses and files.
 //! - `migrations`: converts what earlier releases have stored.
 //! - `pki`: CAs, certificates and join tokens.
@@ -17,14 +15,11 @@
 //! - `sandbox`: restores a backup for `kontiki up --from`.
 
 pub mod backup;
-pub mod cli;
 pub mod client;
 pub mod config;
 pub mod host;
-pub mod json;
 pub mod lifecycle;
 pub mod migrations;
-pub mod moment;
 pub mod pki;
 pub mod sandbox;
 pub mod store;

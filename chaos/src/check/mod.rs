@@ -172,11 +172,6 @@ impl Tally {
         }
     }
 
-    /// Returns the number of violations recorded so far.
-    pub fn violation_count(&self) -> usize {
-        self.violations.len()
-    }
-
     /// Builds the outcome. Without violations, the check passes only if every counter in `required`
     /// is above zero.
     pub fn finish(mut self, check: &'static str, required: &[&'static str]) -> Outcome {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_experiment::fault::{Fault, FaultKind, MODES, name_in_plans};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! The command `kontiki chaos list`.
 
-use kontiki_cluster::cli::{OutputArgs, format_table};
+use kontiki_cli::{OutputArgs, format_table};
 use kontiki_experiment::fault::FaultKind;
 use serde_json::json;
 

@@ -7,7 +7,7 @@ use std::os::fd::AsFd as _;
 use anyhow::{Context as _, Result};
 use clap::Args;
 use futures::future::LocalBoxFuture;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 
 use crate::verdict::CommandResult;
 

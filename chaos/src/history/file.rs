@@ -228,13 +228,13 @@ impl Drop for HistoryWriter {
 
 /// Groups records by kind, and pairs requests with their responses.
 #[derive(Debug, Default)]
-pub(super) struct HistoryBuilder {
+struct HistoryBuilder {
     history: History,
     pending_ops: BTreeMap<u64, Op>,
 }
 
 impl HistoryBuilder {
-    pub(super) fn add(&mut self, record: Record) {
+    fn add(&mut self, record: Record) {
         let history = &mut self.history;
         match record {
             Record::Header(header) => history.header = header,
@@ -293,7 +293,7 @@ impl HistoryBuilder {
         }
     }
 
-    pub(super) fn finish(self) -> History {
+    fn finish(self) -> History {
         let mut history = self.history;
         history.ops.extend(self.pending_ops.into_values());
         history.ops.sort_by_key(|op| op.call);

@@ -111,16 +111,6 @@ impl PartialEq for ObjectCache {
 impl Eq for ObjectCache {}
 
 impl History {
-    /// Builds a history from a stream of records. Operations without a response get an unknown
-    /// outcome.
-    pub fn from_records(records: impl IntoIterator<Item = Record>) -> Self {
-        let mut builder = file::HistoryBuilder::default();
-        for record in records {
-            builder.add(record);
-        }
-        builder.finish()
-    }
-
     /// Returns the object that each change wrote, or `None` for a deletion, a key that is not a
     /// Kubernetes object, or a value that cannot be parsed.
     ///

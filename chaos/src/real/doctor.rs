@@ -100,7 +100,7 @@ fn table(title: &str, rows: &[Row]) -> String {
     let cells = rows
         .iter()
         .map(|row| [if row.works { "yes" } else { "no" }, row.name, &row.detail]);
-    kontiki_cluster::cli::format_table(["WORKS", title, "DETAIL"], cells)
+    kontiki_cli::format_table(["WORKS", title, "DETAIL"], cells)
 }
 
 fn try_prerequisite(prerequisite: Prerequisite, scope: &RunScope) -> Result<String> {

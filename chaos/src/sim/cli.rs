@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use kontiki_base::env::Env as _;
-use kontiki_cluster::cli::format_table;
+use kontiki_cli::format_table;
 use kontiki_control::plural::counted;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::env::SystemEnv;

@@ -3,9 +3,9 @@
 use clap::Args;
 use clap::Subcommand;
 use clap::ValueEnum;
+use kontiki_cli::write_out_alias;
 use kontiki_cluster::backup::point::parse_restore_point;
 use kontiki_cluster::backup::s3::S3Args;
-use kontiki_cluster::cli::write_out_alias;
 use kontiki_cluster::client::etcd::Credentials;
 use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_machinery::duration_flags::parse_interval;

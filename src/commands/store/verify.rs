@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use kontiki_cli::{OutputArgs, print_json};
 use kontiki_cluster::backup::progress::ProgressDisplay;
-use kontiki_cluster::cli::{OutputArgs, print_json};
 use kontiki_cluster::store::lock::lock_holder_pid;
 use kontiki_store::verify::{RECOVERY_ADVICE, VerifyReport, find_store_dir, verify};
 

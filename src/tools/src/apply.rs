@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use kontiki_base::object::Gvk;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
+use kontiki_client::json::str_at;
 use kontiki_cluster::client::manifests;
 use kontiki_cluster::client::select::KubeArgs;
-use kontiki_cluster::json::str_at;
 use kontiki_proto::api;
 use serde_json::{Value, json};
 

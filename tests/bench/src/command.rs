@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use futures::future::LocalBoxFuture;
 use kontiki_base::build_info::BuildInfo;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_proto::env::terminated;
 
 use super::{decide, failover, schedule};

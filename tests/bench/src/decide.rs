@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use kontiki_base::env::{MonoTime, WallMs};
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_control::autoscale::cluster_autoscaler::{ClusterSimulator, NodeGroup, Planner, Step};
 use kontiki_control::cluster_state::Change;
 use kontiki_control::scheduler::Snapshot;

@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env as _;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_control::cluster_state::Change;
 use kontiki_control::scheduler::preempt::CandidateSearch;
 use kontiki_control::scheduler::{Decision, NamespaceLabels, Snapshot, schedule};

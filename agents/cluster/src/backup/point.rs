@@ -5,7 +5,7 @@ use kontiki_base::env::Env as _;
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::snapshot::changes::RestorePoint;
 
-use crate::moment::Moment;
+use kontiki_cli::Moment;
 
 /// Parses `latest`, a time or an age. An age counts from this machine's clock.
 ///

@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::server::ServerArgs;
 use crate::host::files::read_text;
-use crate::json::{list_mut, remove_at, str_at};
+use kontiki_client::json::{list_mut, remove_at, str_at};
 
 const TOKEN_FILE: &str = "--token-auth-file";
 const READ_TIMEOUT: Duration = Duration::from_secs(10);

@@ -20,10 +20,10 @@ use super::release::location::Location;
 use super::step::apply::{Action, Apply, Reply, describe_turn};
 use super::step::server::is_active;
 use super::{upload, versions};
-use crate::cli::{OutputArgs, format_table};
 use crate::client::machines::{FailoverClient, connect};
 use crate::client::select::KubeArgs;
-use crate::json::{list_at, str_at};
+use kontiki_cli::{OutputArgs, format_table};
+use kontiki_client::json::{list_at, str_at};
 
 /// How often a client whose requests fail gets new credentials and addresses.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(60);

@@ -13,8 +13,8 @@ use super::updater::{self, Service, turn_hash};
 use crate::client::cert_manager::CertManager;
 use crate::client::known_epoch::KnownEpoch;
 use crate::client::machines::FailoverClient;
-use crate::json::{list_at, str_at};
 use crate::pki::leaf::LeafCert;
+use kontiki_client::json::{list_at, str_at};
 
 pub struct NodeUpgrades<'a> {
     node: &'a CertManager,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kontiki_base::env::Env as _;
-use kontiki_cluster::cli::format_table;
+use kontiki_cli::format_table;
 use kontiki_control::plural::counted;
 use kontiki_proto::env::SystemEnv;
 use serde_json::json;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::Client;
-use kontiki_cluster::json::{list_at, str_at};
+use kontiki_client::json::{list_at, str_at};
 use kontiki_control::Kind;
 use kontiki_control::cluster_network::{Backend, ClusterNetwork};
 use kontiki_control::proxy::reserved::DEFAULT_PROXY_METRICS_ADDRESS;

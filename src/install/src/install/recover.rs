@@ -80,6 +80,7 @@ async fn ensure_alone(local_name: &str, members: Vec<MemberUrls>, tls: &ClientTl
                     status.get_ref().raft_index
                 )),
                 // A witness without the CA keys cannot renew its certificate while it is stopped.
+                // The alert can arrive through h2, which keeps only the text of an I/O error.
                 Err(error) => format!("{error:?}")
                     .contains("CertificateExpired")
                     .then(|| format!("{name} (which rejects this machine's expired certificate)")),

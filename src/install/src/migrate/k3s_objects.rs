@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_cluster::json::str_at;
+use kontiki_client::json::str_at;
 use serde_json::{Value, json};
 
 const NODE_FINALIZERS: &[&str] = &[

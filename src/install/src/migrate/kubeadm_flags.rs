@@ -1,7 +1,7 @@
 //! The flags that an administrator gave to kubeadm's control plane, in its configuration or by
 //! editing the static pod manifests.
 
-use kontiki_cluster::json::{list_at, str_at};
+use kontiki_client::json::{list_at, str_at};
 use serde_json::Value;
 
 /// The flags that kubeadm sets for every cluster. Their values describe the old installation.

@@ -6,7 +6,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use kontiki_apiserver::{ImportError, Imported, ObjectImporter};
 use kontiki_base::local_storage;
-use kontiki_cluster::json::str_at;
+use kontiki_client::json::str_at;
 use kontiki_store::snapshot::entries::{Entries, Entry};
 use kontiki_tree::ToValue as _;
 use serde_json::{Value, json};

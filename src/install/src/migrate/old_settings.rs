@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_cluster::json::{list_at, str_at};
+use kontiki_client::json::{list_at, str_at};
 use serde_json::Value;
 
 use super::kubeadm_flags::{self, Flag};

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use clap::Args;
+use kontiki_cli::Moment;
 use kontiki_cluster::client::select::KubeArgs;
-use kontiki_cluster::moment::Moment;
 
 use super::client::{HistoryClient, Range};
 

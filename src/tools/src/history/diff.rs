@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use clap::Args;
-use kontiki_cluster::cli::OutputArgs;
-use kontiki_cluster::moment::Moment;
+use kontiki_cli::Moment;
+use kontiki_cli::OutputArgs;
 use serde_json::{Value, json};
 
 use super::args::{self, ReadArgs};

@@ -2,10 +2,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
+use kontiki_cli::Moment;
+use kontiki_cli::format_table;
+use kontiki_client::json::{list_at, list_mut, remove_at, str_at};
 use kontiki_client::kube::{Method, error_for_status};
-use kontiki_cluster::cli::format_table;
-use kontiki_cluster::json::{list_at, list_mut, remove_at, str_at};
-use kontiki_cluster::moment::Moment;
 use serde_json::Value;
 
 use super::args::{self, ReadArgs};

@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use kontiki_cluster::cli::{OutputArgs, format_table};
-use kontiki_cluster::moment::Moment;
+use kontiki_cli::Moment;
+use kontiki_cli::{OutputArgs, format_table};
 use serde_json::json;
 
 use super::args::{self, ReadArgs};

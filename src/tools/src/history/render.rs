@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use anyhow::Result;
-use kontiki_cluster::json::{at_mut, remove_at};
+use kontiki_client::json::{at_mut, remove_at};
 use serde_json::Value;
 use similar::TextDiff;
 

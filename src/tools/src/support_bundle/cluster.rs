@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use futures::future::{join, join_all, join3, select_ok};
+use kontiki_client::json::{list_at, str_at};
 use kontiki_client::kube::{KubeClient, Method};
 use kontiki_cluster::client::machines::{NotInstalled, discover};
 use kontiki_cluster::client::select::KubeArgs;
-use kontiki_cluster::json::{list_at, str_at};
 use kontiki_server::status::report::STATUS_PATH;
 use serde_json::Value;
 use tokio::time::Instant;

@@ -3,10 +3,10 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_cli::OutputArgs;
+use kontiki_client::json::{list_at, str_at};
 use kontiki_client::kube::{KubeClient, Method, StatusError};
-use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::select::KubeArgs;
-use kontiki_cluster::json::{list_at, str_at};
 use kontiki_registry::authz::{Target, User};
 use kontiki_registry::rbac::advice::{self, RbacObjects};
 use kontiki_tree::ToValue;

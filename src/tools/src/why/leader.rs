@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use clap::Args;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_cluster::client::elections::collect_observations;
 use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_store::election_report::{

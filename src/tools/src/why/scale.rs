@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use kontiki_cli::OutputArgs;
 use kontiki_client::kube::{KubeClient, Method};
-use kontiki_cluster::cli::OutputArgs;
 use kontiki_cluster::client::select::KubeArgs;
 use kontiki_control::autoscale::hpa::{Entry, Journal};
 use serde_json::{Value, json};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kontiki_base::build_info::BuildInfo;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_machinery::duration_flags::parse_interval;
 use serde_json::json;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::etcd::etcdserverpb as pb;
 use pb::kv_client::KvClient;

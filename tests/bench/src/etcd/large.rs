@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use clap::Args;
 use kontiki_base::env::Env as _;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_machinery::splitmix::SplitMix64;
 use kontiki_proto::env::SystemEnv;

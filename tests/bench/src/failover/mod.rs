@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use kontiki_cluster::cli::{OutputArgs, format_table};
+use kontiki_cli::{OutputArgs, format_table};
 use kontiki_local::host::tool;
 use kontiki_local::launch::wait::retry;
 use machines::{KEEPALIVED_IP, KONTIKI_IP, Machines, on_client};

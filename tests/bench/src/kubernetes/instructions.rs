@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
+use kontiki_cli::OutputArgs;
 use kontiki_client::kube::{KubeClient, Method};
-use kontiki_cluster::cli::OutputArgs;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
+use kontiki_cli::Moment;
 use kontiki_cluster::client::select::KubeArgs;
-use kontiki_cluster::moment::Moment;
 use kontiki_machinery::duration_flags::parse_interval;
 
 /// Arguments of `kontiki undo`.

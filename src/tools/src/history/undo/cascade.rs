@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_cluster::json::list_at;
+use kontiki_client::json::list_at;
 use serde_json::Value;
 
 use crate::history::client::Change;

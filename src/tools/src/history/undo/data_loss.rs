@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use anyhow::{Context as _, Result};
-use kontiki_cluster::json::{list_at, str_at};
+use kontiki_client::json::{list_at, str_at};
 use serde_json::Value;
 
 use super::cascade::{self, RECLAIM_POLICY};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use kontiki_cluster::json::str_at;
+use kontiki_client::json::str_at;
 use serde_json::Value;
 
 use super::cascade::{owner_uid, owners};

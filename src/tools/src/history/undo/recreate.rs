@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_cluster::json::{at_mut, list_at, list_mut, remove_at, set_at, str_at};
+use kontiki_client::json::{at_mut, list_at, list_mut, remove_at, set_at, str_at};
 use serde_json::Value;
 
 use super::cascade::{Deleted, is_container, owner_uid, owners};

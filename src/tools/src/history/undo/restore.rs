@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kontiki_client::json::list_at;
 use kontiki_client::kube::Method;
-use kontiki_cluster::json::list_at;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

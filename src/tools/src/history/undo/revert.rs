@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_cluster::json::{list_at, remove_at, str_at};
+use kontiki_client::json::{list_at, remove_at, str_at};
 use serde_json::{Map, Value};
 
 /// The fields that identify an element of a list, in the order in which they are tried.

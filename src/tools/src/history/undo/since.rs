@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_base::limits;
-use kontiki_cluster::json::str_at;
+use kontiki_client::json::str_at;
 use kontiki_proto::api;
 use kontiki_proto::api::write::Write;
 use serde_json::Value;

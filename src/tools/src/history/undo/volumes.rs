@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use kontiki_base::local_storage;
-use kontiki_cluster::json::{list_at, str_at};
+use kontiki_client::json::{list_at, str_at};
 use serde_json::Value;
 
 use super::cascade::{Deleted, Deletions, RECLAIM_POLICY};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use kontiki_cluster::cli::OutputArgs;
+use kontiki_cli::OutputArgs;
 use kontiki_cluster::client::select::KubeArgs;
 use nix::sys::resource::{Resource, getrlimit};
 
