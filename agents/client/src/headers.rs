@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kontiki_proto::trace;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
 
@@ -33,20 +34,12 @@ impl Impersonation {
             add("group", group)?;
         }
         for (key, values) in &self.extra {
-            let key: String = key.bytes().map(percent_encode).collect();
+            let key = utf8_percent_encode(key, NON_ALPHANUMERIC);
             for value in values {
                 add(&format!("extra-{key}"), value)?;
             }
         }
         Ok(headers)
-    }
-}
-
-fn percent_encode(byte: u8) -> String {
-    if byte.is_ascii_alphanumeric() {
-        char::from(byte).into()
-    } else {
-        format!("%{byte:02x}")
     }
 }
 

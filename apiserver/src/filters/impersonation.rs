@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 
 use http::HeaderMap;
 use kontiki_registry::authz::{self, Decision, Target, User};
+use kontiki_registry::schema::uri;
 use kontiki_registry::status::Status;
 use kontiki_registry::validation::names;
 
 use crate::error::Result;
-use crate::request::path;
 use crate::request::user::NODE_NAME_EXTRA;
 
 const AUTHENTICATION_GROUP: &str = "authentication.k8s.io";
@@ -137,8 +137,7 @@ impl ImpersonationRequest {
             let Some(key) = header.strip_prefix(EXTRA_HEADER_PREFIX) else {
                 continue;
             };
-            let decoded =
-                path::percent_decode(key.as_bytes()).and_then(|key| String::from_utf8(key).ok());
+            let decoded = uri::unescape(key).and_then(|key| String::from_utf8(key).ok());
             extra
                 .entry(decoded.unwrap_or_else(|| key.to_owned()).to_lowercase())
                 .or_default()

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use kontiki_registry::schema::uri;
+
 /// A parsed request path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Path {
@@ -127,27 +129,9 @@ pub(crate) fn decode_segment(text: &str) -> Option<Cow<'_, str>> {
     if !text.contains('%') {
         return Some(Cow::Borrowed(text));
     }
-    let bytes = percent_decode(text.as_bytes())?;
+    let bytes = uri::unescape(text)?;
     let decoded = String::from_utf8(bytes).ok()?;
     (!decoded.contains('/')).then_some(Cow::Owned(decoded))
-}
-
-/// Percent-decodes bytes. `None` if they are malformed.
-pub(crate) fn percent_decode(text: &[u8]) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut at = 0;
-    while at < text.len() {
-        if text[at] == b'%' {
-            let hex = text.get(at + 1..at + 3)?;
-            let digits = std::str::from_utf8(hex).ok()?;
-            out.push(u8::from_str_radix(digits, 16).ok()?);
-            at += 3;
-        } else {
-            out.push(text[at]);
-            at += 1;
-        }
-    }
-    Some(out)
 }
 
 /// Returns the API verb of a resource request, as used in authorization and metrics.
@@ -320,6 +304,7 @@ mod tests {
             "/healthz",
             "//api/v1/pods",
             "/api/v1/pods/a%2Fb",
+            "/api/v1/pods/a%+9",
         ] {
             assert!(matches!(parse(path), Path::NonResource(_)), "{path}");
         }

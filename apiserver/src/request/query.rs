@@ -7,11 +7,11 @@ use kontiki_machinery::duration;
 use kontiki_registry::decode::FieldValidation;
 use kontiki_registry::field::{Errors, Path, Reason};
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_registry::schema::uri;
 use kontiki_registry::selector::{FieldSelector, LabelSelector};
 use kontiki_registry::status::Status;
 
 use super::options::{WatchRequest, WatchStart, WriteOptions};
-use super::path::percent_decode;
 use crate::error::Result;
 use crate::storage::list::{ContinueToken, ListRequest, ResourceVersionMatch, Selection};
 
@@ -26,10 +26,7 @@ pub(crate) struct Query(Vec<(String, String)>);
 impl Query {
     /// Parses a query string. Pairs that cannot be decoded are skipped.
     pub(crate) fn parse(text: &str) -> Self {
-        let decode = |part: &str| {
-            percent_decode(part.replace('+', " ").as_bytes())
-                .and_then(|b| String::from_utf8(b).ok())
-        };
+        let decode = |part: &str| String::from_utf8(uri::query_unescape(part)?).ok();
         let pair = |pair: &str| {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
             Some((decode(key)?, decode(value)?))

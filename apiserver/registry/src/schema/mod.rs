@@ -21,7 +21,7 @@ pub mod normalize;
 pub mod pattern;
 pub(crate) mod source;
 pub(crate) mod unicode;
-pub(crate) mod uri;
+pub mod uri;
 pub mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};

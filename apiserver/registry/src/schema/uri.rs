@@ -31,10 +31,20 @@ pub(super) fn is_uri(text: &str) -> bool {
 }
 
 /// Returns whether every percent sign is followed by two hexadecimal digits.
-pub(crate) fn has_valid_escapes(text: &str) -> bool {
+fn has_valid_escapes(text: &str) -> bool {
     text.split('%')
         .skip(1)
         .all(|after| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
+}
+
+/// Percent-decodes `text`. Like Go, and unlike browsers, it fails on a malformed escape.
+pub fn unescape(text: &str) -> Option<Vec<u8>> {
+    has_valid_escapes(text).then(|| percent_encoding::percent_decode_str(text).collect())
+}
+
+/// Percent-decodes a key or a value of a query string, in which `+` is a space.
+pub fn query_unescape(text: &str) -> Option<Vec<u8>> {
+    unescape(&text.replace('+', " "))
 }
 
 fn is_scheme(text: &str) -> bool {

@@ -8,6 +8,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use kontiki_registry::authz::User;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::io::copy_bidirectional;
 
 use super::aggregator::{AggregatedApi, Aggregator};
@@ -75,17 +76,12 @@ pub(crate) fn set_identity_headers(user: &User, headers: &mut HeaderMap) {
 
 /// Percent-encodes the bytes of an extra key that are not allowed in a header name.
 fn escape_header_key(key: &str) -> String {
-    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"!#$&'*+-.^_`|~".contains(&b);
-    key.to_lowercase()
-        .bytes()
-        .map(|b| {
-            if is_allowed(b) {
-                char::from(b).to_string()
-            } else {
-                format!("%{b:02X}")
-            }
-        })
-        .collect()
+    #[rustfmt::skip]
+    const ESCAPES: &AsciiSet = &CONTROLS
+        .add(b' ').add(b'"').add(b'%').add(b'(').add(b')').add(b',').add(b'/')
+        .add(b':').add(b';').add(b'<').add(b'=').add(b'>').add(b'?').add(b'@')
+        .add(b'[').add(b'\\').add(b']').add(b'{').add(b'}');
+    utf8_percent_encode(&key.to_lowercase(), ESCAPES).to_string()
 }
 
 impl Aggregator {

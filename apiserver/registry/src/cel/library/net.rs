@@ -5,11 +5,27 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kontiki_machinery::cidr::{self, IpNet};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::{CallResult, CostBudget, Result};
 use crate::cel::value::{MAP_ALLOC_STEPS, MapKey, SharedStr, Val};
 use crate::cel::{eval_error, fail};
 use crate::schema::{format, uri};
+
+/// The bytes that Go escapes in a path.
+const PATH_ESCAPES: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'<')
+    .add(b'>')
+    .add(b'?')
+    .add(b'\\')
+    .add(b'^')
+    .add(b'`')
+    .add(b'{')
+    .add(b'|')
+    .add(b'}');
 
 fn parse_ip(text: &str) -> Result<IpAddr> {
     match text.parse() {
@@ -128,40 +144,30 @@ fn call_url_function<'v>(name: &str, url: &str, budget: &mut CostBudget) -> Call
         "getHost" => Val::string(host),
         "getHostname" => Val::string(hostname),
         "getPort" => Val::string(port),
-        "getEscapedPath" => Val::string(escape_path(path)),
+        "getEscapedPath" => Val::string(utf8_percent_encode(path, PATH_ESCAPES).to_string()),
         "getQuery" => parse_query(query, budget)?,
         _ => return Ok(None),
     }))
 }
 
-fn escape_path(path: &str) -> String {
-    let mut escaped = String::with_capacity(path.len());
-    for byte in path.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@[]/%".contains(&byte) {
-            escaped.push(char::from(byte));
-        } else {
-            escaped.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    escaped
-}
-
 fn parse_query<'v>(query: &str, budget: &mut CostBudget) -> Result<Val<'v>> {
     budget.charge_steps(MAP_ALLOC_STEPS)?;
     let mut values: BTreeMap<MapKey<'v>, Vec<Val<'v>>> = BTreeMap::new();
+    let decode = |part| Some(String::from_utf8_lossy(&uri::query_unescape(part)?).into_owned());
     // Go skips a pair that has a semicolon or an invalid escape.
     for pair in query
         .split('&')
-        .filter(|pair| !pair.is_empty() && !pair.contains(';') && uri::has_valid_escapes(pair))
+        .filter(|pair| !pair.is_empty() && !pair.contains(';'))
     {
-        budget.charge_steps(5)?;
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let (Some(key), Some(value)) = (decode(key), decode(value)) else {
+            continue;
+        };
+        budget.charge_steps(5)?;
         values
-            .entry(MapKey::String(SharedStr::Shared(
-                query_unescape(key).into(),
-            )))
+            .entry(MapKey::String(SharedStr::Shared(key.into())))
             .or_default()
-            .push(Val::string(query_unescape(value)));
+            .push(Val::string(value));
     }
     Ok(Val::Map(Arc::new(
         values
@@ -169,16 +175,4 @@ fn parse_query<'v>(query: &str, budget: &mut CostBudget) -> Result<Val<'v>> {
             .map(|(key, values)| (key, Val::list(values)))
             .collect(),
     )))
-}
-
-/// Decodes a key or a value of a query string. Every `%` must start an escape.
-fn query_unescape(text: &str) -> String {
-    let text = text.replace('+', " ");
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(2)) {
-        bytes.extend(u8::from_str_radix(digits, 16));
-        bytes.extend(rest.bytes());
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
