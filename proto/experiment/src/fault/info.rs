@@ -140,9 +140,7 @@ impl Prerequisite {
             Self::Fuse => "root and /dev/fuse",
             Self::LoopExt4 => "root, a loop device, mkfs.ext4, and a C compiler",
             Self::PacketQueue => "root, iptables, and the kernel's NFQUEUE target",
-            Self::Compiler => {
-                "a C compiler (cc), to build the clock shim that is loaded into the process"
-            }
+            Self::Compiler => "a C compiler (cc), to build a helper",
         }
     }
 }
