@@ -104,7 +104,7 @@ pub(crate) const TEST: &[Step] = &[
     step("tests", &[
         BUILD,
         "cargo nextest run --locked --workspace --no-fail-fast --final-status-level skip \
-         --test-threads ${NEXTEST_TEST_THREADS:-$(($(nproc) + 1))}",
+         --test-threads ${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}",
     ]),
 ];
 
