@@ -24,12 +24,11 @@ const MAX_WATCH_TIMEOUT_SECS: i64 = i64::MAX / 1_000_000_000;
 pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Parses a query string. Pairs that cannot be decoded are skipped.
+    /// Parses a query string. Like Go, it skips a pair that has a malformed escape.
     pub(crate) fn parse(text: &str) -> Self {
-        let decode = |part: &str| String::from_utf8(uri::query_unescape(part)?).ok();
         let pair = |pair: &str| {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Some((decode(key)?, decode(value)?))
+            Some((uri::query_unescape(key)?, uri::query_unescape(value)?))
         };
         Self(
             text.split('&')
@@ -344,6 +343,13 @@ mod tests {
         for (selector, name) in table {
             assert_eq!(exact_name_match(selector), name, "{selector}");
         }
+    }
+
+    #[test]
+    fn selector_that_is_not_utf_8_is_kept() {
+        let query = Query::parse("labelSelector=app%3Dcaf%E9");
+        assert_eq!(query.get("labelSelector"), "app=caf\u{fffd}");
+        assert!(LabelSelector::parse(query.get("labelSelector")).is_err());
     }
 
     #[test]

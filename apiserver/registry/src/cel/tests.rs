@@ -410,6 +410,11 @@ fn addresses_and_versions_match_kubernetes() {
         "!isIP('::ffff:1.2.3.4') && !isCIDR('::ffff:1.2.3.4/120') && type(ip('::1')) == net.IP",
         "url('https://a/b c?k=x%20y+z').getQuery() == {'k': ['x y z']} && url('https://a/b \
          c').getEscapedPath() == '/b%20c'",
+        "url('https://h/a%2Fb(c)').getEscapedPath() == '/a%2Fb(c)'",
+        "url('https://h/%41%2F (x)').getEscapedPath() == '/A/%20%28x%29'",
+        "url('///a').getEscapedPath() == '///a' && url('*').getEscapedPath() == '*'",
+        "url('https://%C3%A9.com/').getHost() == 'é.com'",
+        "url('https://[fe80::1%25en0]:80/').getHostname() == 'fe80::1%en0'",
         "semver('1.0.0+a') == semver('1.0.0+b') && semver('v01.2', true) == semver('1.2.0')",
         "!isSemver('1.0.0-') && !isSemver('1.0.0-01') && !isSemver('1.0-a', true)",
         "!quantity('1e20').isInteger()",

@@ -42,9 +42,11 @@ pub fn unescape(text: &str) -> Option<Vec<u8>> {
     has_valid_escapes(text).then(|| percent_encoding::percent_decode_str(text).collect())
 }
 
-/// Percent-decodes a key or a value of a query string, in which `+` is a space.
-pub fn query_unescape(text: &str) -> Option<Vec<u8>> {
-    unescape(&text.replace('+', " "))
+/// Percent-decodes a key or a value of a query string, in which `+` is a space. Go keeps bytes that
+/// are not UTF-8. They are replaced here, because a selector that is dropped selects everything.
+pub fn query_unescape(text: &str) -> Option<String> {
+    let bytes = unescape(&text.replace('+', " "))?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn is_scheme(text: &str) -> bool {

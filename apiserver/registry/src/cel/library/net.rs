@@ -5,15 +5,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kontiki_machinery::cidr::{self, IpNet};
-use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use percent_encoding::{
+    AsciiSet, CONTROLS, percent_decode_str, percent_encode, utf8_percent_encode,
+};
 
 use super::{CallResult, CostBudget, Result};
 use crate::cel::value::{MAP_ALLOC_STEPS, MapKey, SharedStr, Val};
 use crate::cel::{eval_error, fail};
 use crate::schema::{format, uri};
 
-/// The bytes that Go escapes in a path.
-const PATH_ESCAPES: &AsciiSet = &CONTROLS
+/// The bytes that a path which is already escaped does not contain.
+const INVALID_IN_PATH: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
     .add(b'#')
@@ -26,6 +28,16 @@ const PATH_ESCAPES: &AsciiSet = &CONTROLS
     .add(b'{')
     .add(b'|')
     .add(b'}');
+/// The bytes that Go escapes in a path.
+const PATH_ESCAPES: &AsciiSet = &INVALID_IN_PATH
+    .add(b'!')
+    .add(b'\'')
+    .add(b'(')
+    .add(b')')
+    .add(b'*')
+    .add(b'[')
+    .add(b']')
+    .add(b'%');
 
 fn parse_ip(text: &str) -> Result<IpAddr> {
     match text.parse() {
@@ -55,7 +67,7 @@ pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut CostBudget) ->
     Ok(Some(match (name, args) {
         ("ip", [Val::String(text)]) => Val::Ip(parse_ip(text)?),
         ("cidr", [Val::String(text)]) => Val::Cidr(parse_cidr(text)?),
-        ("url", [Val::String(text)]) if format::is_valid("uri", text) => Val::Url(text.clone()),
+        ("url", [Val::String(text)]) if is_url(text) => Val::Url(text.clone()),
         ("url", [Val::String(text)]) => {
             return fail(format!(
                 "URL parse error during conversion from string: parse {:?}: invalid URI for \
@@ -120,6 +132,12 @@ fn call_cidr_function<'v>(name: &str, cidr: IpNet, rest: &[Val<'v>]) -> CallResu
     }))
 }
 
+/// `url()` is stricter than `isURL()`: it also decodes the fragment.
+fn is_url(text: &str) -> bool {
+    let fragment = text.split_once('#').map_or("", |(_, fragment)| fragment);
+    format::is_valid("uri", text) && uri::unescape(fragment).is_some()
+}
+
 fn call_url_function<'v>(name: &str, url: &str, budget: &mut CostBudget) -> CallResult<'v> {
     let url = url.split('#').next().unwrap_or_default();
     let (url, query) = url.split_once('?').unwrap_or((url, ""));
@@ -129,12 +147,15 @@ fn call_url_function<'v>(name: &str, url: &str, budget: &mut CostBudget) -> Call
         url.split_once(':').unwrap_or(("", url))
     };
     let (authority, path) = match rest.strip_prefix("//") {
-        Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
-        None if rest.starts_with('/') => ("", rest),
+        Some(rest) if !url.starts_with("///") => {
+            rest.split_at(rest.find('/').unwrap_or(rest.len()))
+        }
+        _ if rest.starts_with('/') || url == "*" => ("", rest),
         // An opaque URL, such as `mailto:a@b`, has no path.
-        None => ("", ""),
+        _ => ("", ""),
     };
     let host = authority.rsplit('@').next().unwrap_or_default();
+    let host = &*percent_decode_str(host).decode_utf8_lossy();
     let (hostname, port) = match host.strip_prefix('[').and_then(|h| h.split_once(']')) {
         Some((hostname, port)) => (hostname, port.trim_start_matches(':')),
         None => host.rsplit_once(':').unwrap_or((host, "")),
@@ -144,23 +165,31 @@ fn call_url_function<'v>(name: &str, url: &str, budget: &mut CostBudget) -> Call
         "getHost" => Val::string(host),
         "getHostname" => Val::string(hostname),
         "getPort" => Val::string(port),
-        "getEscapedPath" => Val::string(utf8_percent_encode(path, PATH_ESCAPES).to_string()),
+        "getEscapedPath" => Val::string(escaped_path(path)),
         "getQuery" => parse_query(query, budget)?,
         _ => return Ok(None),
     }))
 }
 
+/// Keeps a path that is escaped throughout, and escapes any other anew, as Go does.
+fn escaped_path(path: &str) -> String {
+    if utf8_percent_encode(path, INVALID_IN_PATH).to_string() == path {
+        return path.to_owned();
+    }
+    percent_encode(&Vec::from_iter(percent_decode_str(path)), PATH_ESCAPES).to_string()
+}
+
 fn parse_query<'v>(query: &str, budget: &mut CostBudget) -> Result<Val<'v>> {
     budget.charge_steps(MAP_ALLOC_STEPS)?;
     let mut values: BTreeMap<MapKey<'v>, Vec<Val<'v>>> = BTreeMap::new();
-    let decode = |part| Some(String::from_utf8_lossy(&uri::query_unescape(part)?).into_owned());
     // Go skips a pair that has a semicolon or an invalid escape.
     for pair in query
         .split('&')
         .filter(|pair| !pair.is_empty() && !pair.contains(';'))
     {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let (Some(key), Some(value)) = (decode(key), decode(value)) else {
+        let (Some(key), Some(value)) = (uri::query_unescape(key), uri::query_unescape(value))
+        else {
             continue;
         };
         budget.charge_steps(5)?;
