@@ -479,7 +479,8 @@ fn validate_fault(path: &str, fault: &Fault) -> Result<(), PlanError> {
         },
     )?;
     if let Some(parameter) = fault.unsupported_parameter(fault::Mode::Real) {
-        let reason = "a plan cannot use this on machines";
+        let name = fault.name();
+        let reason = format!("a plan cannot use this; see `kontiki chaos explain {name}`");
         return Err(PlanError::field(field(parameter), reason));
     }
     match fault {

@@ -13,6 +13,7 @@ use clap::Args;
 use kontiki_base::env::Env as _;
 use kontiki_cli::format_table;
 use kontiki_control::plural::counted;
+use kontiki_experiment::fault::Fault;
 use kontiki_machinery::duration_flags::parse_interval;
 use kontiki_proto::env::SystemEnv;
 use parking_lot::Mutex;
@@ -26,7 +27,7 @@ use crate::history::{Header, History};
 use crate::measure::impact::FaultImpact;
 use crate::measure::recovery::Recovery;
 use crate::measure::{impact, recovery};
-use crate::plan::{HumanDuration, Plan};
+use crate::plan::{Entry, HumanDuration, Plan};
 use crate::report::files;
 use crate::verdict::{CommandResult, Verdict};
 
@@ -314,6 +315,13 @@ fn load_plan(name: &str, time: Option<Duration>) -> anyhow::Result<Plan> {
     let mut plan = Plan::find(name)?;
     plan.duration = time.map_or(plan.duration, HumanDuration);
     plan.validate()?;
+    let is_overload = |entry: &Entry| matches!(entry.fault, Fault::Overload { .. });
+    if let Some(index) = plan.schedule.iter().position(is_overload) {
+        eprintln!(
+            "warning: schedule[{index}]: a simulated overload makes the servers wait for a CPU; \
+             `clients` and `bytes` apply only to `kontiki chaos real`"
+        );
+    }
     Ok(plan)
 }
 

@@ -124,6 +124,7 @@ pub(crate) struct SaveArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
     /// One line of comma-separated values
+    // `simple` is etcdutl's name for it.
     #[value(alias = "simple")]
     Text,
     /// A table
