@@ -2,7 +2,8 @@
 //! directly on the connection.
 //!
 //! For every RPC, a general HTTP/2 server creates a header map, a task, a body to poll and a
-//! response with trailers. Measurements show that this is most of the cost of a small RPC.
+//! response with trailers. That is most of the cost of a small RPC: without the fast path, the
+//! store serves half the puts and a fifth of the reads, which is less than twice etcd's puts.
 //!
 //! [`FastPathStream`] therefore sits between the socket and hyper. It parses the frames, handles
 //! the streams of fast-path RPCs itself, and forwards all other frames in both directions. Neither
