@@ -147,9 +147,11 @@ fn describe_transfer(transfer: pb::HandOver) -> &'static str {
     match transfer {
         pb::HandOver::Asked => "because a client requested it (MoveLeader)",
         pb::HandOver::Stopping => "because it was shutting down",
-        pb::HandOver::StallingDisk => "because its WAL disk stalled",
+        pb::HandOver::StallingDisk => "because its WAL disk stalled, or one that its quorum needed",
         pb::HandOver::Corrupt => "because its data was corrupt",
-        pb::HandOver::Unreachable => "because most members could not connect to its peer port",
+        pb::HandOver::Unreachable => {
+            "because most members could not connect to its peer port, or receive its entries"
+        }
         pb::HandOver::Unfit => "because it was unfit to lead; its log names the problem",
         pb::HandOver::Unknown => "for an unknown reason",
     }

@@ -20,9 +20,9 @@ use crate::wal::{WalDisk, WalError, WalOptions};
 pub struct Timings {
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Minimum and maximum election timeout. A candidate that has not won after a random time in
-    /// this range campaigns again. The maximum is also the leader lease: a follower that has heard
-    /// from the leader within that time votes for no other member.
+    /// Minimum and maximum election timeout. An election gets at least the minimum, and more if the
+    /// disks are slow. The maximum is the leader lease: a follower that has heard from the leader
+    /// within that time votes for no other member.
     pub election: (Duration, Duration),
     /// Timeout for every request to [`Consensus`](super::Consensus).
     pub request: Duration,

@@ -10,21 +10,25 @@ use kontiki_base::kv::KvError;
 use kontiki_base::net::PeerNet;
 use kontiki_mvcc::Alarm;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::error::Fatal;
+use openraft::raft::VoteRequest;
 use tokio::sync::watch;
 
 use super::config::Timings;
 use super::consensus::{LeaderHandler, RaftStatus};
 use super::election_history::ElectionHistory;
+use super::lease::LeaderLease;
 use super::peers::Peers;
 use super::storage::apply_handle::ApplyHandle;
 use super::storage::pending::PendingProposals;
 use super::storage::state_machine::StateMachine;
 use super::task::with_timeout;
+use super::transport::relay::Nomination;
 use super::transport::snapshot_transfers::SnapshotTransfers;
-use super::types::{Peer, StoredMembership, TypeConfig};
+use super::types::{self, Peer, StoredMembership, TypeConfig, Vote};
 use crate::engine::Engine;
 use crate::engine::space::DiskState;
-use crate::wal::Wal;
+use crate::wal::{FsyncMeter, Wal};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -40,6 +44,7 @@ pub(crate) struct Inner {
     pub(crate) env: Arc<dyn Env>,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) wal: Wal,
+    pub(crate) fsync_meter: Arc<FsyncMeter>,
     pub(crate) pending: Arc<PendingProposals>,
     pub(crate) applied: watch::Receiver<LogPos>,
     pub(crate) status: watch::Sender<RaftStatus>,
@@ -47,6 +52,8 @@ pub(crate) struct Inner {
     pub(crate) timings: Timings,
     pub(crate) inline: bool,
     pub(crate) closing: watch::Sender<bool>,
+    pub(crate) lease: Arc<LeaderLease>,
+    pub(crate) nomination: Arc<Nomination>,
     /// The term whose leader has been silent for too long or, if this member is that leader, has
     /// not heard from a quorum for too long.
     pub(crate) lost_leader_term: watch::Sender<Option<u64>>,
@@ -64,6 +71,8 @@ pub(crate) struct Inner {
     pub(crate) disk: watch::Sender<DiskState>,
     /// Snapshot transfers in progress.
     pub(crate) transfers: Arc<SnapshotTransfers>,
+    /// Held while a snapshot is received, which allows only one at a time.
+    pub(crate) incoming_snapshot: tokio::sync::Mutex<()>,
     /// Set once shutdown has been requested. The member then takes on no new role.
     pub(crate) is_stopping: AtomicBool,
     /// Held while a member is added, so that two members cannot get the same peer URLs.
@@ -114,6 +123,11 @@ impl Inner {
             .send_if_modified(|current| std::mem::replace(current, term) != term);
     }
 
+    /// Returns whether the leader of `term`, which may be this member, is marked as lost.
+    pub(crate) fn is_leader_lost(&self, term: Term) -> bool {
+        *self.lost_leader_term.borrow() == Some(term.get())
+    }
+
     /// Marks the leader of `term` as unreachable. Takes effect with its next heartbeat.
     pub(crate) fn set_unreachable_leader_term(&self, term: Option<u64>) {
         self.unreachable_leader_term
@@ -127,6 +141,40 @@ impl Inner {
             .borrow_watched()
             .membership_config
             .clone()
+    }
+
+    pub(crate) fn is_sole_voter(&self) -> bool {
+        self.current_membership().voter_ids().eq([self.id.get()])
+    }
+
+    /// Returns the peer address of a member in the effective membership.
+    pub(crate) fn address_of(&self, id: MemberId) -> Option<String> {
+        let stored = self.current_membership();
+        let peer = stored.membership().get_node(&id.get())?;
+        Some(peer.address().to_owned())
+    }
+
+    /// Returns the latest term in which this member has voted.
+    pub(crate) fn last_vote_term(&self) -> Term {
+        self.wal.status().vote.map_or(Term::ZERO, |vote| vote.term)
+    }
+
+    /// Votes for nobody in `term`, unless this member has reached that term. Raft then rejects
+    /// leaders of earlier terms, and all candidates of this one.
+    pub(crate) async fn raise_term(&self, term: Term) -> Result<(), Fatal<TypeConfig>> {
+        if term <= self.last_vote_term() {
+            return Ok(());
+        }
+        let beyond_every_entry = LogPos {
+            term,
+            index: LogIndex::new(u64::MAX),
+        };
+        let vote = Vote::new(term.get(), MemberId::ZERO.get());
+        let mut request = VoteRequest::new(vote, types::log_id(beyond_every_entry));
+        // The lease of a leader of an earlier term must not prevent this.
+        request.leadership_transfer = true;
+        let voted = self.raft.vote(request).await;
+        voted.map(drop).map_err(|_| Fatal::Stopped)
     }
 
     /// Returns the current leader as far as this member knows.

@@ -6,14 +6,14 @@
 //! - [`probe`]: point-in-time Raft state for invariant checkers.
 //! - [`node`]: the running member: startup, incoming RPCs and background maintenance.
 //! - `corruption`: corruption checks across members, and the repair of a corrupt member.
-//! - `leadership`: leadership transfer, and detection of a silent, dead, slow or unreachable
-//!   leader.
+//! - `leadership`: when a member campaigns, and when a leader gives way.
 //! - [`membership`]: member IDs, and how members bootstrap, join and leave.
 //! - `requests`: proposals and linearizable reads.
 //! - `inner`: the state that all of the above share.
 //! - `storage`: openraft's log storage and state machine, and the apply thread.
 //! - `transport`: outgoing RPCs and snapshot streaming.
 //! - `peers`: the peers' latest reports, and whether they show that this member was rolled back.
+//! - `lease`: when the leader was last known to be at work.
 //! - `election_history`: the elections that this member observed, and why it campaigned.
 //! - `wire`: the encoding of messages between members.
 //! - [`types`], [`runtime`], `task`: openraft's type configuration and async runtime, and helpers
@@ -36,6 +36,7 @@ mod corruption;
 mod election_history;
 mod inner;
 mod leadership;
+mod lease;
 pub mod membership;
 pub mod node;
 mod peers;

@@ -23,7 +23,7 @@ use kontiki_base::problem::{Cause, Problem};
 use openraft::raft::VoteRequest;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::types::TypeConfig;
+use super::types::{self, TypeConfig};
 use super::wire::report::{KnownState, Report};
 use crate::wal::DurableMark;
 use crate::wal::disk::sync_dir;
@@ -245,6 +245,18 @@ impl Peers {
         }
         self.lock().has_marker = is_rolled_back;
         Ok(())
+    }
+
+    /// Checks that this member may send `request` to the voter `to`. A candidate votes for itself.
+    pub(crate) fn check_candidacy(
+        &self,
+        to: MemberId,
+        request: &VoteRequest<TypeConfig>,
+    ) -> Result<(), RolledBackError> {
+        if needs_report(request) && !self.has_answered(to) {
+            return Err(RolledBackError);
+        }
+        self.check_candidate(types::pos_or_zero(request.last_log_id))
     }
 
     /// Checks that this member may vote for a candidate whose log ends at `last`.

@@ -185,6 +185,13 @@ pub(crate) fn members(membership: &Membership) -> Vec<Member> {
         .collect()
 }
 
+/// Returns whether the voters that `contains` accepts are a quorum. During a membership change, that
+/// takes a majority of both the old and the new voters.
+pub(crate) fn is_quorum(membership: &Membership, contains: impl Fn(u64) -> bool) -> bool {
+    let mut configs = membership.get_joint_config().iter();
+    configs.all(|voters| 2 * voters.iter().filter(|id| contains(**id)).count() > voters.len())
+}
+
 /// Converts an openraft log ID to a log position.
 pub(crate) fn pos(id: LogId) -> LogPos {
     LogPos {

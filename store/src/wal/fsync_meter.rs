@@ -1,11 +1,14 @@
-//! Measures WAL fsync latency, which a leader uses to decide whether its disk is too slow to keep
-//! leading.
+//! Measures WAL fsync latency, from which members decide who should lead, and how long an election
+//! may take.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use parking_lot::{Mutex, MutexGuard};
+
+/// An fsync can count as hung after this many times the threshold for a slow one.
+const HUNG_FACTOR: u32 = 15;
 
 /// Times each batch of writes, including its fsync.
 pub struct FsyncMeter {
@@ -17,7 +20,35 @@ pub struct FsyncMeter {
 #[derive(Default)]
 struct State {
     started_at: Option<MonoTime>,
+    ended_at: Option<MonoTime>,
+    last: Duration,
     slow_count: u64,
+}
+
+/// The state of an [`FsyncMeter`] at one moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FsyncSample {
+    /// The number of slow batches so far.
+    pub slow_count: u64,
+    /// How long the batch in progress has been running, or zero if there is none.
+    pub pending: Duration,
+    /// How long the last completed batch took.
+    pub last: Duration,
+    /// The time since it ended, or `None` if no batch has.
+    pub age: Option<Duration>,
+}
+
+impl FsyncSample {
+    /// Returns the time that an fsync takes at least.
+    pub fn latency(&self) -> Duration {
+        self.last.max(self.pending)
+    }
+
+    /// Returns whether the batch in progress takes much longer than the last, so that nothing shows
+    /// when it will end.
+    pub fn is_overdue(&self) -> bool {
+        self.pending > self.last * 2
+    }
 }
 
 impl FsyncMeter {
@@ -35,16 +66,21 @@ impl FsyncMeter {
         self.slow_threshold
     }
 
-    /// Returns the number of slow batches so far, and the elapsed time of the batch in progress
-    /// (zero if there is none).
-    pub fn sample(&self) -> (u64, Duration) {
+    pub fn sample(&self) -> FsyncSample {
         let state = self.lock();
-        (
-            state.slow_count,
-            state.started_at.map_or(Duration::ZERO, |started_at| {
-                self.env.now_mono().since(started_at)
-            }),
-        )
+        let now = self.env.now_mono();
+        FsyncSample {
+            slow_count: state.slow_count,
+            pending: state.started_at.map_or(Duration::ZERO, |at| now.since(at)),
+            last: state.last,
+            age: state.ended_at.map(|at| now.since(at)),
+        }
+    }
+
+    /// Returns whether the batch in progress has outlasted any ordinary stall of a disk.
+    pub fn is_hung(&self) -> bool {
+        let sample = self.sample();
+        sample.is_overdue() && sample.pending >= self.slow_threshold * HUNG_FACTOR
     }
 
     pub(super) fn begin(&self) {
@@ -53,13 +89,11 @@ impl FsyncMeter {
 
     pub(super) fn end(&self) {
         let mut state = self.lock();
-        let elapsed = state
-            .started_at
-            .take()
-            .map_or(Duration::ZERO, |started_at| {
-                self.env.now_mono().since(started_at)
-            });
-        state.slow_count += u64::from(elapsed > self.slow_threshold);
+        let now = self.env.now_mono();
+        let started_at = state.started_at.take();
+        state.last = started_at.map_or(Duration::ZERO, |at| now.since(at));
+        state.ended_at = Some(now);
+        state.slow_count += u64::from(state.last > self.slow_threshold);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

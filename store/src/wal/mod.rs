@@ -71,7 +71,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub use disk::{FsDisk, WalDisk, WalFile};
-pub use fsync_meter::FsyncMeter;
+pub use fsync_meter::{FsyncMeter, FsyncSample};
 use kontiki_base::env::Env;
 use kontiki_base::ids::{LogIndex, LogPos, Term};
 use kontiki_base::limits;
@@ -357,6 +357,18 @@ impl Wal {
     pub async fn vote(&self, vote: Vote, callback: WriteCallback) {
         let id = self.shared.vote(vote);
         self.submit(WriteOp::Vote(vote), id, callback).await;
+    }
+
+    /// Writes the latest vote again, which changes nothing and measures the disk. Unlike the other
+    /// writes, any task may request it.
+    pub(crate) async fn rewrite_vote(&self, callback: WriteCallback) {
+        // Job IDs must be queued in order, so this job takes none.
+        self.submit(WriteOp::RewriteVote, 0, callback).await;
+    }
+
+    /// Returns whether so many writes are queued that Raft will soon have to wait.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.jobs.capacity() < limits::MAX_WAL_QUEUE * 3 / 4
     }
 
     /// Removes all entries after `after`.

@@ -43,6 +43,7 @@ pub(super) enum WriteOp {
         traced: Vec<TracedEntry>,
     },
     Vote(Vote),
+    RewriteVote,
     Truncate(LogPos),
     Purge(LogPos),
     /// The record is already staged or written. Prevents a duplicate when the jobs are retried
@@ -173,8 +174,8 @@ impl WalWriter {
                 if self.shared.set_disk_full(false) {
                     tracing::info!("disk space is available again; the WAL has resumed writes");
                 }
-                if let Some(last) = jobs.last() {
-                    self.shared.record_completed(last.id);
+                if let Some(last) = jobs.iter().map(|job| job.id).max() {
+                    self.shared.record_completed(last);
                 }
                 jobs.drain(..).for_each(|job| (job.callback)(Ok(())));
             }
@@ -220,6 +221,10 @@ impl WalWriter {
                     continue;
                 }
                 WriteOp::Vote(vote) => Record::Vote(*vote),
+                WriteOp::RewriteVote => match self.vote {
+                    Some(vote) => Record::Vote(vote),
+                    None => continue,
+                },
                 // Mutant M56: a truncation is not written to the WAL.
                 WriteOp::Truncate(after) => mutant!("M56", Record::Truncate(*after), continue),
                 WriteOp::Purge(upto) => Record::Purge(*upto),

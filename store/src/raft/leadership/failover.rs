@@ -31,8 +31,7 @@ use crate::raft::wire;
 /// A leader that has not responded within this time is not considered dead.
 const LEADER_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A voter that has not responded within this time cannot be the successor. It may be persisting a
-/// vote, and does not respond until that is on disk.
+/// A voter that has not responded within this time cannot be the successor.
 const SURVIVOR_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Delay between attempts to connect to the leader.
@@ -103,13 +102,9 @@ pub(crate) async fn on_append_stream_closed(inner: Arc<Inner>) {
         if let Some(local) = survivors
             .iter()
             .find(|survivor| survivor.id == me && has_quorum)
+            && pick_successor(metrics.current_term, &survivors) == Some(me)
         {
-            start_succession(
-                &inner,
-                local.vote,
-                pick_successor(metrics.current_term, &survivors),
-            )
-            .await;
+            campaign_at_once(&inner, local.vote).await;
         }
         inner.env.sleep(ROUND_INTERVAL).await;
     }
@@ -225,14 +220,13 @@ fn pick_successor(dead_term: u64, survivors: &[Survivor]) -> Option<u64> {
     }
 }
 
-/// Campaigns if this member is `successor`. Otherwise only drops the dead leader's lease.
-/// `local_vote` is this member's current vote.
-async fn start_succession(inner: &Inner, local_vote: Vote, successor: Option<u64>) {
-    let Some(successor) = successor else { return };
-    let request = TransferLeaderRequest::new(local_vote, successor, None);
+/// Campaigns as in a leadership transfer, so that the voters ignore the dead leader's lease. Does
+/// nothing unless `local_vote` is still this member's vote.
+async fn campaign_at_once(inner: &Inner, local_vote: Vote) {
+    let request = TransferLeaderRequest::new(local_vote, inner.id.get(), None);
     match inner.raft.handle_transfer_leader(request).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, successor, "not campaigning"),
+        Ok(Err(error)) => tracing::debug!(%error, "not campaigning"),
         // The member has stopped, and its status reports the reason.
         Err(_) => {}
     }

@@ -5,8 +5,8 @@
 //! then hear their leader and never campaign, although none of their requests succeeds.
 //!
 //! The leader therefore asks each member to call it back. A member that cannot do so reports that it
-//! has no leader, so that its clients go elsewhere. If a quorum of voters cannot, they are able to
-//! elect one of themselves, and the leader transfers leadership.
+//! has no leader, so that its clients go elsewhere. If a quorum of voters cannot, the leader transfers
+//! leadership to a member that reaches a quorum, and that a quorum reaches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,9 +19,12 @@ use kontiki_base::mutant;
 use kontiki_base::net::{NetError, PeerRpc};
 use kontiki_proto::store::HandOver;
 
-use super::transfer;
+use super::survey::{self, Assume};
+use super::transfer::{self, can_lead};
 use crate::raft::inner::Inner;
 use crate::raft::task::with_timeout;
+use crate::raft::types::is_quorum;
+use crate::raft::wire::survey::Views;
 
 /// The pause between two rounds of checks, in heartbeat intervals.
 const PAUSE_HEARTBEATS: u32 = 5;
@@ -29,13 +32,13 @@ const PAUSE_HEARTBEATS: u32 = 5;
 const CALL_BACK_TIMEOUT: Duration = Duration::from_millis(700);
 /// A member cannot reach the leader after this many consecutive failed calls.
 const MAX_FAILED_CALLS: u32 = 2;
-/// Keeps leadership from circling through a cluster in which no member can be reached by a quorum.
-const TRANSFER_COOLDOWN_PERIOD: Duration = Duration::from_secs(10);
+/// The pause after a search for a member that a quorum can reach.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Checks that the other members can reach this one, while it is the leader.
 pub(crate) async fn run(inner: Arc<Inner>) {
     let mut failed_calls = BTreeMap::new();
-    let mut cooldown_until = MonoTime::default();
+    let mut next_survey = MonoTime::default();
     while !inner.is_stopped() {
         // A first failure is confirmed at once.
         if !failed_calls.values().any(|count| *count == 1) {
@@ -52,14 +55,37 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         let cut_off = membership.voter_ids().filter(is_cut_off).count();
         let is_unreachable = cut_off * 2 > membership.voter_ids().count();
         // Mutant M106: a leader whose peer port is blocked keeps leading.
-        if mutant!("M106", is_unreachable, false) && inner.now() >= cooldown_until {
-            tracing::warn!(
-                "most members cannot connect to this member's peer port; transferring leadership"
-            );
-            cooldown_until = inner.now().plus(TRANSFER_COOLDOWN_PERIOD);
-            transfer::resign_leadership(&inner, HandOver::Unreachable).await;
+        if mutant!("M106", is_unreachable, false) && inner.now() >= next_survey {
+            let successor = find_reachable_member(&inner).await;
+            next_survey = inner.now().plus(SURVEY_INTERVAL);
+            if let Some(successor) = successor {
+                tracing::warn!(
+                    "most members cannot connect to this member's peer port; transferring leadership"
+                );
+                transfer::resign_to(&inner, successor, HandOver::Unreachable).await;
+            }
         }
     }
+}
+
+/// Returns a voter that has working links in both directions to a quorum whose disks are not much
+/// slower than those of this member's quorum.
+async fn find_reachable_member(inner: &Inner) -> Option<MemberId> {
+    let stored = inner.current_membership();
+    let membership = stored.membership();
+    let own = survey::own_view(inner).await;
+    let best = |views: &Views| {
+        let reachable = views.iter().filter(|(id, view)| {
+            let reaches = |voter| views.get(&voter).is_some_and(|it| it.contains_key(*id));
+            is_quorum(membership, reaches)
+                && survey::quorum_latency(membership, view, Assume::Best).is_some()
+                && !survey::commits_sooner(membership, &own, view, inner.timings.election.0)
+        });
+        let ids = reachable.map(|(id, _)| MemberId::new(*id));
+        ids.max_by_key(|id| can_lead(inner, *id))
+    };
+    let is_enough = |views: &Views| best(views).is_some_and(|id| can_lead(inner, id));
+    best(&survey::other_views(inner, false, is_enough).await)
 }
 
 /// Asks all other members to call back. Returns the number of consecutive failed calls of each

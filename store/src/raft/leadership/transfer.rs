@@ -9,16 +9,38 @@ use kontiki_base::kv::KvError;
 use kontiki_proto::store::HandOver;
 use openraft::async_runtime::WatchReceiver as _;
 
+use super::survey::{self, Assume};
 use crate::raft::inner::Inner;
 use crate::raft::membership::query;
 use crate::raft::task::with_timeout;
 
+/// Transfers leadership to `to` at a client's request, unless that would stop or stall writes.
+pub(crate) async fn transfer_on_request(inner: &Inner, to: MemberId) -> Result<(), KvError> {
+    if to != inner.id && is_much_worse(inner, to).await {
+        return Err(KvError::Unavailable(format!(
+            "cannot transfer leadership: member {to} reaches no quorum, or only one with much \
+             slower disks. Choose another member"
+        )));
+    }
+    transfer_leader(inner, to, HandOver::Asked).await
+}
+
+/// Returns whether `member` is known to commit much later than this member, or not at all.
+async fn is_much_worse(inner: &Inner, member: MemberId) -> bool {
+    let stored = inner.current_membership();
+    let membership = stored.membership();
+    let margin = inner.timings.election.0;
+    let views = survey::request_views(inner, member.get(), Vec::new()).await;
+    let Some(view) = views.get(&member.get()) else {
+        return false;
+    };
+    let latency = survey::quorum_latency(membership, view, Assume::Best);
+    latency.is_none_or(|latency| latency > margin)
+        && survey::commits_sooner(membership, &survey::own_view(inner).await, view, margin)
+}
+
 /// Transfers leadership to `to` and waits until another member is the leader.
-pub(crate) async fn transfer_leader(
-    inner: &Inner,
-    to: MemberId,
-    reason: HandOver,
-) -> Result<(), KvError> {
+async fn transfer_leader(inner: &Inner, to: MemberId, reason: HandOver) -> Result<(), KvError> {
     if to == inner.id {
         return Ok(());
     }
@@ -65,16 +87,12 @@ pub(crate) async fn prepare_shutdown(inner: &Inner) {
             leader.id == inner.id && inner.election_history.transfer_reason() == HandOver::Unknown
         })
     {
-        resign_leadership(inner, HandOver::Stopping).await;
+        resign_leadership_to(inner, HandOver::Stopping, |_| true).await;
     }
 }
 
-/// Transfers leadership to another voter if this member is the leader.
-pub(crate) async fn resign_leadership(inner: &Inner, reason: HandOver) {
-    resign_leadership_to(inner, reason, |_| true).await;
-}
-
-/// Like [`resign_leadership`], but considers only the voters that `is_eligible` accepts.
+/// If this member is the leader, transfers leadership to one of the voters that `is_eligible` accepts.
+/// A leader that can go on keeps leading rather than hand over to a much worse one.
 pub(crate) async fn resign_leadership_to(
     inner: &Inner,
     reason: HandOver,
@@ -101,7 +119,7 @@ pub(crate) async fn resign_leadership_to(
         tracing::info!("skipping leadership transfer: too many voters are unreachable or stopping");
         return;
     }
-    let transferee = {
+    let mut transferees: Vec<_> = {
         let metrics = inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let others = metrics.replication.iter().flatten();
@@ -110,15 +128,32 @@ pub(crate) async fn resign_leadership_to(
                 && responsive.contains(&MemberId::new(**id))
                 && is_eligible(MemberId::new(**id))
         });
+        let others = others.map(|(id, matched)| (MemberId::new(*id), *matched));
         others
-            .max_by_key(|(id, matched)| (can_lead(inner, MemberId::new(**id)), **matched))
-            .map(|(id, _)| *id)
+            .map(|(id, matched)| (can_lead(inner, id), matched, id))
+            .collect()
     };
-    if let Some(transferee) = transferee
-        && let Err(error) = transfer_leader(inner, MemberId::new(transferee), reason).await
+    transferees.sort_unstable_by(|a, b| b.cmp(a));
+    for (_, _, transferee) in &transferees {
+        if !is_much_worse(inner, *transferee).await {
+            return resign_to(inner, *transferee, reason).await;
+        }
+    }
+    if let (HandOver::Stopping | HandOver::Corrupt, Some((_, _, transferee))) =
+        (reason, transferees.first())
+    {
+        resign_to(inner, *transferee, reason).await;
+    }
+}
+
+/// Transfers leadership to `successor` if this member is the leader. The successor gets the first
+/// chance in the election that follows, even if this member cannot reach it.
+pub(super) async fn resign_to(inner: &Inner, successor: MemberId, reason: HandOver) {
+    if inner.leader().is_some_and(|leader| leader.id == inner.id)
+        && let Err(error) = transfer_leader(inner, successor, reason).await
     {
         tracing::info!(
-            to = transferee,
+            to = %successor,
             %error,
             "leadership transfer failed; falling back to an election"
         );

@@ -71,6 +71,10 @@ async fn change_if(
             // left to the next leader.
             return Err(KvError::NoLeader);
         }
+        // Without a quorum, the change would stay in the log, and take effect at some later time.
+        if inner.is_leader_lost(inner.last_vote_term()) {
+            return Err(KvError::NoLeader);
+        }
         check(current.membership())?;
         let precondition = Precondition::LastMembershipLogId {
             last_membership_log_id: *current.log_id(),

@@ -10,13 +10,10 @@ use prost::Message as _;
 use crate::raft::inner::Inner;
 
 fn address_of(inner: &Inner, to: MemberId) -> Result<String, NetError> {
-    let membership = inner.current_membership();
-    let peer = membership.membership().get_node(&to.get());
-    peer.map(|peer| peer.address().to_owned())
-        .ok_or_else(|| NetError::Unreachable {
-            to,
-            reason: "it is not a member".into(),
-        })
+    inner.address_of(to).ok_or_else(|| NetError::Unreachable {
+        to,
+        reason: "it is not a member".into(),
+    })
 }
 
 /// Sends this member's vitals to `to`, and passes the reply on to the vitals' handler. Vitals travel

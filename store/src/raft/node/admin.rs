@@ -5,20 +5,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use kontiki_base::ids::{MemberId, Term};
 use kontiki_base::kv::KvError;
 use kontiki_base::net::PeerRpc;
-use kontiki_proto::store::HandOver;
 use openraft::ChangeMembers;
 use prost::Message as _;
 
 use super::peer_reports;
 use crate::raft::corruption::scrub;
 use crate::raft::inner::Inner;
-use crate::raft::leadership::transfer::transfer_leader;
+use crate::raft::leadership::{nomination, survey, transfer};
 use crate::raft::membership::change::add_learner;
 use crate::raft::membership::{change, discovery, query};
 use crate::raft::task::with_timeout;
 use crate::raft::wire::admin::{AdminRequest, decode_reply, encode_reply, to_peer};
+use crate::raft::wire::survey::encode_views;
 
 /// Sends a payload to the leader's `LeaderHandler` and returns the reply.
 pub(crate) async fn call_leader_handler(
@@ -66,28 +67,32 @@ pub(super) async fn serve(inner: &Arc<Inner>, request: AdminRequest) -> Bytes {
 }
 
 async fn handle_request(inner: &Arc<Inner>, request: AdminRequest) -> Result<Bytes, KvError> {
-    if request == AdminRequest::GetClusterInfo {
-        return Ok(discovery::encode_cluster_info(inner));
-    }
-    if let AdminRequest::Report(request) = request {
-        return Ok(peer_reports::serve(inner, request).await.encode());
-    }
-    if let AdminRequest::HashCheck(payload) = request {
-        return Ok(scrub::handle_hash_request(inner, payload).await.encode());
-    }
-    if request == AdminRequest::Observations {
-        return Ok(inner.election_history.report().encode_to_vec().into());
-    }
-    if request == AdminRequest::GetMembership {
-        if inner.is_stopping.load(Ordering::Acquire) {
+    let is_leader = inner.leader().is_some_and(|leader| leader.id == inner.id);
+    match request {
+        AdminRequest::GetClusterInfo => return Ok(discovery::encode_cluster_info(inner)),
+        AdminRequest::Report(request) => {
+            return Ok(peer_reports::serve(inner, request).await.encode());
+        }
+        AdminRequest::HashCheck(payload) => {
+            return Ok(scrub::handle_hash_request(inner, payload).await.encode());
+        }
+        AdminRequest::Observations => {
+            return Ok(inner.election_history.report().encode_to_vec().into());
+        }
+        AdminRequest::GetMembership | AdminRequest::Survey(_) | AdminRequest::Nominate { .. }
+            if inner.is_stopping.load(Ordering::Acquire) =>
+        {
             return Err(KvError::Stopped);
         }
-        return Ok(query::encode_membership_view(inner));
-    }
-    if inner.leader().is_none_or(|leader| leader.id != inner.id) {
-        return Err(KvError::NoLeader);
-    }
-    match request {
+        AdminRequest::GetMembership => return Ok(query::encode_membership_view(inner)),
+        AdminRequest::Survey(others) => {
+            return Ok(encode_views(&survey::serve(inner, &others).await));
+        }
+        AdminRequest::Nominate { hub, term } => accept_nomination(inner, hub, term).await?,
+        AdminRequest::Relay { to, rpc, body } => {
+            return nomination::call(inner, to, rpc, body).await;
+        }
+        _ if !is_leader => return Err(KvError::NoLeader),
         AdminRequest::Forward(payload) => match inner.leader_handler.get() {
             Some(handler) => return handler.handle(payload).await,
             None => return Err(KvError::Unavailable("the leader is still starting".into())),
@@ -103,7 +108,7 @@ async fn handle_request(inner: &Arc<Inner>, request: AdminRequest) -> Result<Byt
         AdminRequest::UpdateMember(member) => {
             change::update(inner, member.id, to_peer(&member, true)).await?
         }
-        AdminRequest::TransferLeader(to) => transfer_leader(inner, to, HandOver::Asked).await?,
+        AdminRequest::TransferLeader(to) => transfer::transfer_on_request(inner, to).await?,
         AdminRequest::Promote(id, require_caught_up) => {
             change::promote(inner, id, require_caught_up).await?
         }
@@ -113,11 +118,14 @@ async fn handle_request(inner: &Arc<Inner>, request: AdminRequest) -> Result<Byt
         AdminRequest::RemoveVoter(id) => {
             change::change(inner, ChangeMembers::RemoveVoters([id.get()].into())).await?
         }
-        AdminRequest::GetClusterInfo
-        | AdminRequest::GetMembership
-        | AdminRequest::Report(_)
-        | AdminRequest::HashCheck(_)
-        | AdminRequest::Observations => {}
     }
     Ok(Bytes::new())
+}
+
+/// Lets this member's next campaign go through `hub`.
+async fn accept_nomination(inner: &Inner, hub: MemberId, term: Term) -> Result<(), KvError> {
+    let hub = nomination::prepare(inner, hub, term).await?;
+    peer_reports::ask_through(inner, &hub).await;
+    inner.nomination.set(inner.last_vote_term().get() + 1, hub);
+    Ok(())
 }

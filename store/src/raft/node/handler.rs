@@ -1,6 +1,6 @@
 //! Handles incoming Raft RPCs and streams from other members.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -9,13 +9,14 @@ use kontiki_base::BoxFuture;
 use kontiki_base::ids::{MemberId, Term};
 use kontiki_base::kv::KvError;
 use kontiki_base::net::{NetError, PeerHandler, PeerReceiver, PeerRpc, PeerStream, Refusal};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
-use tokio::sync::Mutex;
+use openraft::raft::{
+    AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse,
+};
 
 use super::{admin, peer_reports};
 use crate::raft::corruption::rebuild;
 use crate::raft::inner::Inner;
-use crate::raft::leadership::{failover, reachability};
+use crate::raft::leadership::{failover, pre_vote, reachability, survey};
 use crate::raft::membership::{bootstrap, vitals};
 use crate::raft::peers::RolledBackError;
 use crate::raft::requests::propose::SubmitResult;
@@ -25,7 +26,6 @@ use crate::raft::transport::snapshot::{self, SnapshotOffer, TransferError};
 use crate::raft::types::{LogId, Proposal, SnapshotData, TypeConfig};
 use crate::raft::wire::admin::AdminRequest;
 use crate::raft::{types, wire};
-use crate::wal::Wal;
 
 /// Delay before a member with a full disk refuses an append stream. The leader retries at once.
 const DISK_FULL_REFUSAL_DELAY: Duration = Duration::from_millis(250);
@@ -33,17 +33,11 @@ const DISK_FULL_REFUSAL_DELAY: Duration = Duration::from_millis(250);
 pub(crate) struct RaftPeerHandler {
     inner: Arc<Inner>,
     network: Network,
-    /// Allows only one incoming snapshot at a time.
-    snapshot_lock: Arc<Mutex<()>>,
 }
 
 impl RaftPeerHandler {
     pub(crate) fn new(inner: Arc<Inner>, network: Network) -> Self {
-        Self {
-            inner,
-            network,
-            snapshot_lock: Arc::default(),
-        }
+        Self { inner, network }
     }
 }
 
@@ -120,9 +114,8 @@ impl PeerHandler for RaftPeerHandler {
     ) -> BoxFuture<'static, Result<(), Refusal>> {
         let inner = self.inner.clone();
         let network = self.network.clone();
-        let snapshot_lock = self.snapshot_lock.clone();
         Box::pin(async move {
-            let result = serve_stream(&inner, &network, &snapshot_lock, rpc, stream).await;
+            let result = serve_stream(&inner, &network, rpc, stream).await;
             result.map_err(|error| Refusal(error.to_string()))
         })
     }
@@ -139,30 +132,16 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
         PeerRpc::Append | PeerRpc::Heartbeat if inner.is_waiting_for_space() => {
             Err(RpcError::DiskFull)
         }
-        PeerRpc::Vote => {
+        PeerRpc::Vote | PeerRpc::PreVote => {
             let request = wire::decode(body, wire::get_vote_request)?;
             removed::check_not_removed(&*inner.engine, request.vote.leader_id.voted_for)?;
             bootstrap::check_term(&inner.wal, request.vote.leader_id.term)?;
             peer_reports::check_vote_request(inner, &request).await?;
-            let response = inner
-                .raft
-                .vote(request.clone())
-                .await
-                .map_err(RpcError::raft)?;
-            inner.election_history.record_vote(&request, &response);
+            let response = match rpc {
+                PeerRpc::Vote => vote(inner, &request).await?,
+                _ => pre_vote::answer(inner, &request),
+            };
             Ok(wire::encode_vote_response(&response))
-        }
-        PeerRpc::PreVote => {
-            let request = wire::decode(body, wire::get_vote_request)?;
-            removed::check_not_removed(&*inner.engine, request.vote.leader_id.voted_for)?;
-            bootstrap::check_term(&inner.wal, request.vote.leader_id.term)?;
-            peer_reports::check_vote_request(inner, &request).await?;
-            inner
-                .raft
-                .pre_vote(request)
-                .await
-                .map(|r| wire::encode_vote_response(&r))
-                .map_err(RpcError::raft)
         }
         PeerRpc::Append | PeerRpc::Heartbeat => {
             let request = wire::decode(body, wire::get_append_request)?;
@@ -170,6 +149,7 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
             inner
                 .election_history
                 .record_leader_contact(request.vote.leader_id.term);
+            inner.lease.renew(request.vote.leader_id.term, inner.now());
             let leader = MemberId::new(request.vote.leader_id.voted_for);
             let result = append_one(inner, request).await?;
             // A heartbeat names the last entry that this member has acknowledged.
@@ -183,6 +163,10 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
         }
         PeerRpc::TransferLeader => {
             let (request, reason) = wire::decode(body, wire::get_transfer_request)?;
+            let term = request.from_leader().leader_id.term;
+            inner
+                .lease
+                .pass_to(term, *request.to_node_id(), inner.now());
             if *request.to_node_id() == inner.id.get() {
                 inner
                     .election_history
@@ -217,7 +201,6 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
 async fn serve_stream(
     inner: &Arc<Inner>,
     network: &Network,
-    snapshot_lock: &Mutex<()>,
     rpc: PeerRpc,
     mut stream: Box<dyn PeerStream>,
 ) -> Result<(), RpcError> {
@@ -244,15 +227,33 @@ async fn serve_stream(
         PeerRpc::Snapshot => {
             let offer = snapshot::receive_offer(network, &mut *stream).await?;
             bootstrap::check_term(&inner.wal, offer.vote.leader_id.term)?;
-            let _guard = snapshot_lock
+            inner.lease.renew(offer.vote.leader_id.term, inner.now());
+            let _guard = inner
+                .incoming_snapshot
                 .try_lock()
                 .map_err(|_| RpcError::SnapshotInProgress)?;
             receive_snapshot(inner, network, stream, offer).await
         }
         PeerRpc::FetchSnapshot => Ok(rebuild::serve(inner, network, stream).await?),
-        PeerRpc::Probe => Ok(()),
+        PeerRpc::Probe => Ok(survey::serve_probe(inner, stream).await?),
         other => Err(RpcError::NotStreaming(other)),
     }
+}
+
+async fn vote(
+    inner: &Inner,
+    request: &VoteRequest<TypeConfig>,
+) -> Result<VoteResponse<TypeConfig>, RpcError> {
+    let response = if pre_vote::is_excluded_by_lease(inner, request) {
+        pre_vote::refusal(inner)
+    } else {
+        // The flag makes openraft ignore its own lease, which is far longer.
+        let mut request = request.clone();
+        request.leadership_transfer = true;
+        inner.raft.vote(request).await.map_err(RpcError::raft)?
+    };
+    inner.election_history.record_vote(request, &response);
+    Ok(response)
 }
 
 async fn append_one(
@@ -282,7 +283,7 @@ async fn last_applied_in_wal(inner: &Inner) -> Option<LogId> {
     types::log_id(applied).filter(|_| is_in_wal)
 }
 
-async fn append_stream(inner: &Inner, stream: Box<dyn PeerStream>) -> Result<(), RpcError> {
+async fn append_stream(inner: &Arc<Inner>, stream: Box<dyn PeerStream>) -> Result<(), RpcError> {
     let (mut sender, receiver) = stream.split();
     // Read this before accepting anything from the stream, because the stream's leader has all
     // entries applied so far, while entries applied later may come from its successor. The entry is
@@ -292,7 +293,7 @@ async fn append_stream(inner: &Inner, stream: Box<dyn PeerStream>) -> Result<(),
     let mut results = Box::pin(
         inner
             .raft
-            .stream_append(Box::pin(decode_requests(inner.wal.clone(), receiver))),
+            .stream_append(Box::pin(decode_requests(Arc::downgrade(inner), receiver))),
     );
     while let Some(result) = results.next().await {
         let body =
@@ -303,15 +304,15 @@ async fn append_stream(inner: &Inner, stream: Box<dyn PeerStream>) -> Result<(),
 }
 
 /// Decodes the requests of an append stream. Ends at the first request that is undecodable or
-/// rejected.
+/// rejected. The stream can outlive the member, and must not keep its files open.
 fn decode_requests(
-    wal: Wal,
+    inner: Weak<Inner>,
     receiver: Box<dyn PeerReceiver>,
 ) -> impl futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + Send {
-    futures::stream::unfold((wal, receiver), |(wal, mut receiver)| async move {
+    futures::stream::unfold((inner, receiver), |(inner, mut receiver)| async move {
         let body = receiver.recv().await?.ok()?;
-        match decode_append_request(&wal, body) {
-            Ok(request) => Some((request, (wal, receiver))),
+        match decode_append_request(&*inner.upgrade()?, body) {
+            Ok(request) => Some((request, (inner, receiver))),
             Err(error) => {
                 tracing::warn!(%error, "closing the append stream");
                 None
@@ -321,11 +322,12 @@ fn decode_requests(
 }
 
 fn decode_append_request(
-    wal: &Wal,
+    inner: &Inner,
     body: Bytes,
 ) -> Result<AppendEntriesRequest<TypeConfig>, RpcError> {
     let request = wire::decode(body, wire::get_append_request)?;
-    bootstrap::check_term(wal, request.vote.leader_id.term)?;
+    bootstrap::check_term(&inner.wal, request.vote.leader_id.term)?;
+    inner.lease.renew(request.vote.leader_id.term, inner.now());
     Ok(request)
 }
 

@@ -38,7 +38,9 @@ pub use super::config::{InitialMember, RaftConfig, StartError, Storage, Timings}
 use super::consensus::{Consensus, DiskSpace, LeaderHandler, Member, RaftStatus};
 use super::corruption::{rebuild, scrub};
 use super::inner::Inner;
-use super::leadership::{disk_stall, leader_timeout, reachability, sole_voter, transfer};
+use super::leadership::{
+    campaign, check_quorum, leader_timeout, reachability, slow_leader, sole_voter, transfer,
+};
 use super::membership::{change, query, removal, vitals};
 use super::requests::read_barrier::ReadBarrier;
 use super::wire::admin::AdminRequest;
@@ -60,7 +62,7 @@ impl RaftNode {
     /// The caller must route peer messages to [`RaftNode::handler`]. Must be called inside a tokio
     /// runtime.
     pub async fn start(config: RaftConfig) -> Result<Arc<RaftNode>, StartError> {
-        let (inner, network, local_peer, meter) = start::open(config).await?;
+        let (inner, network, local_peer) = start::open(config).await?;
         if let Err(error) = peer_reports::check_at_startup(&inner).await {
             inner.engine.begin_shutdown();
             inner.wal.begin_shutdown();
@@ -124,9 +126,14 @@ impl RaftNode {
                 "raft.leader_timeout",
                 Box::pin(leader_timeout::run(inner.clone())),
             ),
+            env.spawn("raft.campaign", Box::pin(campaign::run(inner.clone()))),
             env.spawn(
-                "raft.stall",
-                Box::pin(disk_stall::run(inner.clone(), meter)),
+                "raft.check_quorum",
+                Box::pin(check_quorum::run(inner.clone())),
+            ),
+            env.spawn(
+                "raft.slow_leader",
+                Box::pin(slow_leader::run(inner.clone())),
             ),
             env.spawn(
                 "raft.reachability",

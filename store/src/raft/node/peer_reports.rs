@@ -8,7 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_base::ids::{LogIndex, LogPos, MemberId, Term};
+use bytes::Bytes;
+use kontiki_base::env::MonoTime;
+use kontiki_base::ids::{LogIndex, MemberId, Term};
 use kontiki_base::net::PeerRpc;
 use openraft::raft::VoteRequest;
 
@@ -17,7 +19,8 @@ use crate::raft::membership::bootstrap::is_restored_term;
 use crate::raft::membership::identity::cluster_id;
 use crate::raft::peers::{RolledBackError, needs_report};
 use crate::raft::task::{run_blocking, with_timeout};
-use crate::raft::types::{self, StoredMembership, TypeConfig, Vote};
+use crate::raft::transport::relay::Hub;
+use crate::raft::types::{self, StoredMembership, TypeConfig};
 use crate::raft::wire::admin::{AdminRequest, decode_reply};
 use crate::raft::wire::decode_membership;
 use crate::raft::wire::report::{KnownState, Report, ReportRequest};
@@ -141,6 +144,10 @@ async fn call(
         .net
         .call(id, &address, PeerRpc::Admin, request.encode());
     let reply = with_timeout(&*inner.env, timeout, call).await?.ok()?;
+    decode_report(inner, id, reply)
+}
+
+fn decode_report(inner: &Inner, id: MemberId, reply: Bytes) -> Option<Report> {
     let report = Report::decode(decode_reply(reply).ok()?)?;
     // Any process at the address answers, also one of the cluster that this one was restored from.
     let is_peer = report.id == id
@@ -158,13 +165,44 @@ async fn ask(
 ) -> Option<Report> {
     let asked_at = inner.now();
     let report = call(inner, id, timeout, verify_sender).await?;
+    record(inner, id, asked_at, report).await
+}
+
+/// Asks the voters that have never answered for their reports, through `hub`. A candidate needs the
+/// report of each voter.
+pub(super) async fn ask_through(inner: &Inner, hub: &Hub) {
+    let request = AdminRequest::Report(ReportRequest {
+        from: inner.id,
+        boot_id: inner.peers.boot_id,
+        verify_sender: false,
+    });
+    let voters = Vec::from_iter(membership(inner).voter_ids().map(MemberId::new));
+    let unknown = voters
+        .into_iter()
+        .filter(|id| *id != inner.id && !inner.peers.has_answered(*id));
+    let calls = unknown.map(async |id| {
+        let asked_at = inner.now();
+        let call = hub.call(&*inner.net, id, PeerRpc::Admin, request.encode());
+        let reply = with_timeout(&*inner.env, REPORT_TIMEOUT, call)
+            .await?
+            .ok()?;
+        record(inner, id, asked_at, decode_report(inner, id, reply)?).await
+    });
+    futures::future::join_all(calls).await;
+}
+
+async fn record(inner: &Inner, id: MemberId, asked_at: MonoTime, report: Report) -> Option<Report> {
     if report.requester.rival_uptime_ms.is_none() {
         let stored = stored_mark(&inner.wal, inner.applied.borrow().index);
         if inner.peers.shows_rollback(&report.requester, stored) {
             inner.peers.mark_rolled_back(id, asked_at);
         }
         if inner.peers.rolled_back_at().is_some() {
-            raise_term(inner, report.term.max(report.requester.durable.term)).await?;
+            // This member may have voted in that term before its rollback.
+            let raised = inner.raise_term(report.term.max(report.requester.durable.term));
+            with_timeout(&*inner.env, REPORT_TIMEOUT, raised)
+                .await?
+                .ok()?;
         }
     }
     inner.peers.record(id, asked_at, report);
@@ -178,24 +216,6 @@ pub(super) fn stored_mark(wal: &crate::wal::Wal, applied: LogIndex) -> DurableMa
         term: status.vote.map_or(Term::ZERO, |vote| vote.term),
         index: status.last.index.max(applied),
     }
-}
-
-/// Votes for nobody in `term`, in which this member may have voted before its rollback. Raft then
-/// rejects leaders of earlier terms, and all candidates of this one. Returns `None` on failure.
-async fn raise_term(inner: &Inner, term: Term) -> Option<()> {
-    if term <= inner.last_vote_term() {
-        return Some(());
-    }
-    let beyond_every_entry = LogPos {
-        term,
-        index: LogIndex::new(u64::MAX),
-    };
-    let vote = Vote::new(term.get(), MemberId::ZERO.get());
-    let mut request = VoteRequest::new(vote, types::log_id(beyond_every_entry));
-    // The lease of a leader of an earlier term must not prevent this.
-    request.leadership_transfer = true;
-    let voted = with_timeout(&*inner.env, REPORT_TIMEOUT, inner.raft.vote(request)).await;
-    voted?.ok().map(drop)
 }
 
 /// Ends the restrictions after a rollback once this member has every committed entry.

@@ -24,6 +24,7 @@ use crate::raft::config::{RaftConfig, StartError, Storage, Timings};
 use crate::raft::consensus::RaftStatus;
 use crate::raft::election_history::ElectionHistory;
 use crate::raft::inner::{Inner, Raft};
+use crate::raft::lease::LeaderLease;
 use crate::raft::membership::discovery::Discovery;
 use crate::raft::membership::identity::{find_local_member, initial_members};
 use crate::raft::membership::{bootstrap, identity};
@@ -167,7 +168,7 @@ async fn load_member(config: &mut RaftConfig, cluster: u64) -> Result<LoadedMemb
 /// Creates all components of a member except its background tasks.
 pub(crate) async fn open(
     mut config: RaftConfig,
-) -> Result<(Arc<Inner>, Network, Peer, Arc<FsyncMeter>), StartError> {
+) -> Result<(Arc<Inner>, Network, Peer), StartError> {
     let cluster = identity::cluster_id(&config.cluster_token);
     let LoadedMember {
         opened,
@@ -195,6 +196,12 @@ pub(crate) async fn open(
         inline: opened.inline,
         election_history: election_history.clone(),
         peers: Arc::new(Peers::new(boot_id, config.env.now_mono(), stored, marker)),
+        lease: Arc::new(LeaderLease::new(
+            config.timings.election.1,
+            stored.term.get(),
+            config.env.now_mono(),
+        )),
+        nomination: Arc::default(),
         transfers: Arc::default(),
         space_limits: Arc::new(config.space_limits),
         status: Arc::default(),
@@ -262,6 +269,7 @@ pub(crate) async fn open(
         env: config.env,
         engine: opened.engine,
         wal,
+        fsync_meter: meter,
         pending,
         applied,
         status: watch::channel(RaftStatus {
@@ -274,6 +282,8 @@ pub(crate) async fn open(
         timings: config.timings,
         inline: opened.inline,
         closing: watch::channel(false).0,
+        lease: network.lease.clone(),
+        nomination: network.nomination.clone(),
         lost_leader_term: watch::channel(None).0,
         unreachable_leader_term: 0.into(),
         alarms,
@@ -283,13 +293,14 @@ pub(crate) async fn open(
         peers: network.peers.clone(),
         disk: watch::Sender::default(),
         transfers: network.transfers.clone(),
+        incoming_snapshot: tokio::sync::Mutex::new(()),
         is_stopping: AtomicBool::new(false),
         add_member_lock: tokio::sync::Mutex::new(()),
         configured_peers: others,
     };
     // This cannot fail, because no other code sets the status.
     let _ = network.status.set(inner.status.subscribe());
-    Ok((Arc::new(inner), network, local_peer, meter))
+    Ok((Arc::new(inner), network, local_peer))
 }
 
 /// Returns the nodes of the first membership entry. Each member writes that entry itself and all
@@ -309,14 +320,18 @@ fn bootstrap_nodes(members: Vec<(MemberId, Peer)>) -> BTreeMap<u64, Peer> {
         .collect()
 }
 
+const MAX_FSYNC_WAIT: Duration = Duration::from_secs(60);
+
 fn openraft_config(timings: &Timings, name: &str) -> Result<Config, StartError> {
     let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: name.to_owned(),
         heartbeat_interval: ms(timings.heartbeat),
-        election_timeout_min: ms(timings.election.0),
-        election_timeout_max: ms(timings.election.1),
-        enable_pre_vote: Some(true),
+        // The `leadership` module decides when to campaign. These timeouts only limit how long
+        // openraft waits for a vote or an acknowledgement, each of which needs an fsync.
+        enable_elect: false,
+        election_timeout_min: ms(timings.election.0 + MAX_FSYNC_WAIT),
+        election_timeout_max: ms(timings.election.1 + MAX_FSYNC_WAIT),
         // The state machine is durable on its own. The `maintenance` module decides when to purge
         // the log.
         snapshot_policy: SnapshotPolicy::Never,

@@ -55,6 +55,10 @@ impl Inner {
         term: Term,
         proposal: Proposal,
     ) -> Result<SubmitResult, KvError> {
+        // The client can retry a refused write elsewhere, but not one whose outcome is unknown.
+        if self.is_leader_lost(term) {
+            return Ok(SubmitResult::Refused);
+        }
         let (responder, result) = ProgressResponder::complete_only();
         let written = self
             .raft

@@ -18,11 +18,11 @@ use kontiki_base::kv::KvError;
 use kontiki_base::mutant;
 use kontiki_base::net::PeerRpc;
 use openraft::LinearizerOption;
-use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
 
 use crate::raft::inner::{Inner, RETRY_DELAY};
 use crate::raft::task::with_timeout;
+use crate::raft::types::is_quorum;
 
 impl Inner {
     /// Obtains a read index, locally or from the leader.
@@ -63,6 +63,7 @@ impl Inner {
         );
         // Mutant M10: the leader accepts an old quorum acknowledgement as confirmation.
         mutant!("M10", {
+            use openraft::async_runtime::WatchReceiver as _;
             let acknowledged = self.raft.metrics().borrow_watched().last_quorum_acked;
             if acknowledged.is_some_and(|at| {
                 openraft::async_runtime::Instant::elapsed(&*at) < std::time::Duration::from_secs(10)
@@ -73,6 +74,10 @@ impl Inner {
         // Read the term before calling openraft, so that its result is for this term or a later
         // one.
         let term = self.last_vote_term();
+        // openraft would send heartbeats, which a leader without a quorum must not.
+        if self.is_leader_lost(term) {
+            return Err(KvError::NoLeader);
+        }
         let timeout = self.timings.election.0;
         let option = LinearizerOption::new(None, true).with_wait_timeout(timeout);
         let confirmed = with_timeout(&*self.env, timeout, self.confirm_leadership(term));
@@ -91,46 +96,19 @@ impl Inner {
         }
     }
 
-    /// Returns the latest term in which this member has voted.
-    pub(crate) fn last_vote_term(&self) -> Term {
-        self.wal.status().vote.map_or(Term::ZERO, |vote| vote.term)
-    }
-
     /// Returns whether a quorum has not voted in a term after `term`. If so, no leader of a later
     /// term was elected before this call, because an election also needs a quorum and any two
     /// quorums intersect.
-    async fn confirm_leadership(&self, term: Term) -> bool {
-        let (configs, others) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let membership = metrics.membership_config.membership();
-            let others: Vec<_> = membership
-                .voter_ids()
-                .filter(|id| *id != self.id.get())
-                .collect();
-            let addr = |id: u64| {
-                membership
-                    .get_node(&id)
-                    .map(|peer| peer.address().to_owned())
-                    .unwrap_or_default()
-            };
-            (
-                membership.get_joint_config().clone(),
-                others
-                    .into_iter()
-                    .map(|id| (id, addr(id)))
-                    .collect::<Vec<_>>(),
-            )
-        };
+    pub(crate) async fn confirm_leadership(&self, term: Term) -> bool {
+        let stored = self.current_membership();
+        let membership = stored.membership();
+        let others = membership.voter_ids().filter(|id| *id != self.id.get());
         let mut confirmed = BTreeSet::from([self.id.get()]);
         let mut calls: FuturesUnordered<_> = others
-            .into_iter()
+            .filter_map(|id| Some((id, membership.get_node(&id)?.address())))
             .map(|(id, addr)| self.confirm_voter(id, addr, term))
             .collect();
-        while !configs
-            .iter()
-            .all(|config| 2 * config.intersection(&confirmed).count() > config.len())
-        {
+        while !is_quorum(membership, |id| confirmed.contains(&id)) {
             match calls.next().await {
                 Some(voter) => confirmed.extend(voter),
                 None => return false,
@@ -140,12 +118,12 @@ impl Inner {
     }
 
     /// Returns `voter` if it reports that it has not voted in a term after `term`.
-    async fn confirm_voter(&self, voter: u64, addr: String, term: Term) -> Option<u64> {
+    async fn confirm_voter(&self, voter: u64, addr: &str, term: Term) -> Option<u64> {
         let mut reply = self
             .net
             .call(
                 MemberId::new(voter),
-                &addr,
+                addr,
                 PeerRpc::LastVoteTerm,
                 Bytes::new(),
             )

@@ -99,6 +99,16 @@ fn write_callback() -> (WriteCallback, oneshot::Receiver<Result<(), WalError>>) 
     (Box::new(move |result| drop(tx.send(result))), rx)
 }
 
+/// Returns the callback of a write that nobody waits for. A failure stops the WAL, so Raft learns of
+/// it from the next write.
+fn log_failure() -> WriteCallback {
+    Box::new(|result| {
+        if let Err(error) = result {
+            tracing::warn!(%error, "a write to the WAL has failed");
+        }
+    })
+}
+
 async fn wait_for_write(result: oneshot::Receiver<Result<(), WalError>>) -> io::Result<()> {
     match result.await {
         Ok(result) => result.map_err(io::Error::from),
@@ -192,6 +202,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             stored.is_none_or(|stored| stored.term <= vote.term),
             "{vote:?} replaces {stored:?}"
         );
+        // Raft does nothing else until this returns. A vote that only names the winner of a term that
+        // is already on disk promises nothing new, so it need not be waited for.
+        if vote.committed && stored.is_some_and(|stored| stored.term == vote.term) {
+            mutant!("M02", self.wal.vote(vote, log_failure()).await, ());
+            return Ok(());
+        }
         let (done, result) = write_callback();
         // Mutant M02: the vote is not persisted.
         mutant!("M02", self.wal.vote(vote, done).await, return Ok(()));
@@ -274,8 +290,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+        let upto = types::pos(log_id);
+        // A leader that waited for a slow disk here would send no heartbeats. If a crash loses the
+        // purge, the WAL merely keeps more entries. Only a snapshot purges beyond the last entry.
+        // Mutant M133: Raft waits for the fsync of every purge.
+        if mutant!("M133", upto <= self.wal.status().last, false) {
+            self.wal.purge(upto, log_failure()).await;
+            return Ok(());
+        }
         let (done, result) = write_callback();
-        self.wal.purge(types::pos(log_id), done).await;
+        self.wal.purge(upto, done).await;
         wait_for_write(result).await
     }
 }

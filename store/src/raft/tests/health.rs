@@ -345,21 +345,19 @@ async fn leader_with_stalled_disk_transfers_leadership() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leadership_transfers_are_limited_when_all_disks_are_slow() {
+async fn leader_stays_when_all_disks_are_slow() {
     let mut cluster = SimCluster::new(3, 9);
     cluster.start_all().await;
-    cluster.wait_for_leader().await;
+    cluster.converge().await;
     for host in &cluster.hosts {
-        host.disk.set_latency(Duration::from_millis(400));
+        host.disk.set_latency(Duration::from_millis(600));
     }
     let first_term = cluster.status(0).term;
     for n in 0..60 {
-        drop(write(&cluster.node(n % 3), &format!("k{n}"), "v").await);
+        let key = format!("k{n}");
+        write(&cluster.node(n % 3), &key, "v").await.unwrap();
     }
-    let terms = cluster.status(0).term.get() - first_term.get();
-    // Each of the three members may transfer leadership once per minute, and an election with slow
-    // disks may take a second term. Without the cooldown, every third write would cost a term.
-    assert!(terms <= 12, "{terms} terms");
+    assert_eq!(cluster.status(0).term, first_term);
     for host in &cluster.hosts {
         host.disk.set_latency(Duration::ZERO);
     }

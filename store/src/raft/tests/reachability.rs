@@ -1,8 +1,9 @@
-//! Members that can open connections in only one direction.
+//! Members that can open connections in only one direction, or to only some others.
 
 use std::time::Duration;
 
 use super::sim_cluster::{SimCluster, write};
+use crate::raft::Consensus as _;
 
 async fn start(members: usize) -> (SimCluster, usize) {
     let mut cluster = SimCluster::new(members, 5);
@@ -58,4 +59,20 @@ async fn unreachable_leader_stays_if_its_followers_are_no_quorum() {
     simulate(10).await;
     write(&cluster.node(leader), "k", "v").await.unwrap();
     assert_eq!(cluster.status(leader).term, term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_is_not_transferred_to_a_member_without_a_quorum() {
+    let (cluster, leader) = start(5).await;
+    let before = cluster.status(leader);
+    let target = (leader + 1) % 5;
+    for other in (0..5).filter(|n| ![leader, target].contains(n)) {
+        cluster.partition(target, other);
+    }
+    let target = cluster.hosts[target].id;
+    let error = cluster.node(leader).transfer_leader(target).await;
+    assert!(error.unwrap_err().to_string().contains("reaches no quorum"));
+    cluster.node(leader).resign_as_unfit(vec![target]).await;
+    write(&cluster.node(leader), "k", "v").await.unwrap();
+    assert_eq!(cluster.status(leader).term, before.term);
 }

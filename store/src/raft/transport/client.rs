@@ -28,9 +28,8 @@ use parking_lot::Mutex;
 use super::heartbeat::Heartbeats;
 use super::network::{Network, RpcResult, decode_error, rpc_error};
 use super::{append_stream, snapshot};
-use crate::raft::peers::{RolledBackError, needs_report};
 use crate::raft::task::with_timeout;
-use crate::raft::types::{self, Peer, Snapshot, SnapshotData, TypeConfig, Vote};
+use crate::raft::types::{Peer, Snapshot, SnapshotData, TypeConfig, Vote};
 use crate::raft::wire;
 
 type C = TypeConfig;
@@ -73,14 +72,29 @@ impl PeerClient {
         self.network.address(self.to, &self.initial_address)
     }
 
-    /// Checks that this member may ask for votes. A candidate votes for itself.
-    fn check_candidacy(&self, request: &VoteRequest<C>) -> Result<(), NetworkError<C>> {
-        if needs_report(request) && !self.network.peers.has_answered(self.to) {
-            return Err(NetworkError::new(&RolledBackError));
+    /// Requests a vote, and repeats the request for as long as the voter may be saving that vote and
+    /// the election is open.
+    async fn request_vote(&self, request: &VoteRequest<C>) -> Result<Bytes, NetError> {
+        let Network { net, status, .. } = &self.network;
+        let term = request.vote.leader_id.term;
+        let hub = self.network.nomination.hub(term);
+        loop {
+            let body = wire::encode_vote_request(request);
+            let reply = match &hub {
+                Some(hub) => hub.call(&**net, self.to, PeerRpc::Vote, body).await,
+                None => {
+                    net.call(self.to, &self.address(), PeerRpc::Vote, body)
+                        .await
+                }
+            };
+            let has_ended = status.get().is_some_and(|status| {
+                let status = status.borrow();
+                (status.term.get(), status.leader.is_some()) > (term, false)
+            });
+            if has_ended || !matches!(reply, Err(NetError::Timeout { .. })) {
+                return reply;
+            }
         }
-        let last = types::pos_or_zero(request.last_log_id);
-        let checked = self.network.peers.check_candidate(last);
-        checked.map_err(|error| NetworkError::new(&error))
     }
 
     async fn call<T>(
@@ -131,39 +145,19 @@ impl NetBackoff<C> for PeerClient {
 
 impl NetVote<C> for PeerClient {
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> RpcResult<VoteResponse<C>> {
-        self.check_candidacy(&rpc)?;
+        let checked = self.network.peers.check_candidacy(self.to, &rpc);
+        checked.map_err(|error| NetworkError::new(&error))?;
         self.network
             .election_history
             .record_campaign(rpc.vote.leader_id.term);
-        let response = self
-            .call(
-                PeerRpc::Vote,
-                RPCTypes::Vote,
-                &option,
-                wire::encode_vote_request(&rpc),
-                wire::get_vote_response,
-            )
-            .await?;
+        let request = self.request_vote(&rpc);
+        let reply = with_timeout(&*self.network.env, option.soft_ttl(), request).await;
+        let response =
+            self.decode_reply(reply, RPCTypes::Vote, &option, wire::get_vote_response)?;
         self.network
             .election_history
             .record_vote_response(self.to.get(), &rpc, &response);
         Ok(response)
-    }
-
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<C>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<C>> {
-        self.check_candidacy(&rpc)?;
-        self.call(
-            PeerRpc::PreVote,
-            RPCTypes::Vote,
-            &option,
-            wire::encode_vote_request(&rpc),
-            wire::get_vote_response,
-        )
-        .await
     }
 }
 
@@ -173,6 +167,9 @@ impl NetTransferLeader<C> for PeerClient {
         req: TransferLeaderRequest<C>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<C>> {
+        let term = req.from_leader().leader_id.term;
+        let now = self.network.env.now_mono();
+        self.network.lease.pass_to(term, *req.to_node_id(), now);
         let body =
             wire::encode_transfer_request(&req, self.network.election_history.transfer_reason());
         // A rejection by the peer arrives as an RPC error. The peer logs the reason.

@@ -10,10 +10,12 @@ use kontiki_base::net::{NetError, PeerNet};
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use tokio::sync::watch;
 
+use super::relay::Nomination;
 use super::snapshot_transfers::SnapshotTransfers;
 use crate::engine::space::SpaceLimits;
 use crate::raft::consensus::RaftStatus;
 use crate::raft::election_history::ElectionHistory;
+use crate::raft::lease::LeaderLease;
 use crate::raft::peers::Peers;
 use crate::raft::types::TypeConfig;
 use crate::raft::wire::DecodeError;
@@ -32,6 +34,8 @@ pub(crate) struct Network {
     pub(crate) election_history: Arc<ElectionHistory>,
     /// Decides whether this member may campaign.
     pub(crate) peers: Arc<Peers>,
+    pub(crate) lease: Arc<LeaderLease>,
+    pub(crate) nomination: Arc<Nomination>,
     /// Snapshot transfers in progress.
     pub(crate) transfers: Arc<SnapshotTransfers>,
     /// Limits the disk space that incoming snapshots may use.

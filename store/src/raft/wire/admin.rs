@@ -1,8 +1,9 @@
 //! The messages of the admin RPC.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use kontiki_base::ids::MemberId;
+use kontiki_base::ids::{MemberId, Term};
 use kontiki_base::kv::KvError;
+use kontiki_base::net::PeerRpc;
 
 use super::hash_check::HashRequest;
 use super::report::ReportRequest;
@@ -40,6 +41,20 @@ pub(crate) enum AdminRequest {
     Report(ReportRequest),
     /// Served by any member. Returns its election history.
     Observations,
+    /// Served by any member. Returns its [`View`](super::survey::View), and those that it can get
+    /// of these members.
+    Survey(Vec<MemberId>),
+    /// Served by any member, which then campaigns in `term` through `hub`.
+    Nominate {
+        hub: MemberId,
+        term: Term,
+    },
+    /// Served by any member, which passes a vote request or an admin request on to `to`.
+    Relay {
+        to: MemberId,
+        rpc: PeerRpc,
+        body: Bytes,
+    },
 }
 
 impl AdminRequest {
@@ -51,10 +66,7 @@ impl AdminRequest {
                 out.put_slice(payload);
             }
             Self::AddLearner(member) => put_member(&mut out, 1, member),
-            Self::SetVoters(voters) => {
-                out.put_u8(2);
-                voters.iter().for_each(|id| out.put_u64(id.get()));
-            }
+            Self::SetVoters(voters) => put_ids(&mut out, 2, voters),
             Self::RemoveLearner(id) => put_id(&mut out, 3, *id),
             Self::UpdateMember(member) => put_member(&mut out, 4, member),
             Self::TransferLeader(id) => put_id(&mut out, 5, *id),
@@ -76,6 +88,15 @@ impl AdminRequest {
                 out.put_u64(learner.get());
             }
             Self::Observations => out.put_u8(12),
+            Self::Survey(others) => put_ids(&mut out, 21, others),
+            Self::Nominate { hub, term } => {
+                put_id(&mut out, 22, *hub);
+                out.put_u64(term.get());
+            }
+            Self::Relay { to, rpc, body } => {
+                put_id(&mut out, if *rpc == PeerRpc::Vote { 23 } else { 24 }, *to);
+                out.put_slice(body);
+            }
         }
         out.freeze()
     }
@@ -84,11 +105,7 @@ impl AdminRequest {
         Some(match buf.try_get_u8().ok()? {
             0 => Self::Forward(buf),
             1 => Self::AddLearner(get_member(buf)?),
-            2 if buf.len().is_multiple_of(8) => Self::SetVoters(
-                buf.chunks(8)
-                    .map(|mut id| MemberId::new(id.get_u64()))
-                    .collect(),
-            ),
+            2 => Self::SetVoters(get_ids(&buf)?),
             3 => Self::RemoveLearner(MemberId::new(wire::decode(buf, wire::get_u64).ok()?)),
             4 => Self::UpdateMember(get_member(buf)?),
             5 => Self::TransferLeader(MemberId::new(wire::decode(buf, wire::get_u64).ok()?)),
@@ -110,6 +127,22 @@ impl AdminRequest {
                     learner: MemberId::new(learner),
                 }
             }
+            21 => Self::Survey(get_ids(&buf)?),
+            22 => {
+                let (hub, term) = wire::decode(buf, |buf: &mut Bytes| {
+                    Some((wire::get_u64(buf)?, wire::get_u64(buf)?))
+                })
+                .ok()?;
+                Self::Nominate {
+                    hub: MemberId::new(hub),
+                    term: Term::new(term),
+                }
+            }
+            kind @ (23 | 24) => Self::Relay {
+                to: MemberId::new(wire::get_u64(&mut buf)?),
+                rpc: [PeerRpc::Admin, PeerRpc::Vote][usize::from(kind == 23)],
+                body: buf,
+            },
             _ => return None,
         })
     }
@@ -118,6 +151,17 @@ impl AdminRequest {
 fn put_id(out: &mut BytesMut, kind: u8, id: MemberId) {
     out.put_u8(kind);
     out.put_u64(id.get());
+}
+
+fn put_ids(out: &mut BytesMut, kind: u8, ids: &[MemberId]) {
+    out.put_u8(kind);
+    ids.iter().for_each(|id| out.put_u64(id.get()));
+}
+
+fn get_ids(buf: &[u8]) -> Option<Vec<MemberId>> {
+    let ids = buf.chunks_exact(8);
+    let is_whole = ids.remainder().is_empty();
+    is_whole.then(|| ids.map(|mut id| MemberId::new(id.get_u64())).collect())
 }
 
 fn put_member(out: &mut BytesMut, kind: u8, member: &Member) {

@@ -7,10 +7,12 @@
 //! - `admin`: admin requests and their replies.
 //! - `hash_check`: the requests and results of the corruption check.
 //! - `report`: the reports that members exchange about their logs and disks.
+//! - `survey`: the measurements that decide who should lead.
 
 pub(crate) mod admin;
 pub(crate) mod hash_check;
 pub(crate) mod report;
+pub(crate) mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

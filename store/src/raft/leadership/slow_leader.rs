@@ -1,0 +1,275 @@
+//! Transfers leadership away from a leader that is slow, if another member is known to be faster.
+//!
+//! Its followers still receive heartbeats, so they would never start an election. The leader watches
+//! for two symptoms, and then compares itself with the others in a survey. If no member is clearly
+//! better, as when all disks are slow, it stays, however slow it is.
+//!
+//! - **Commits have stalled.** The leader's quorum has a disk that hangs, or a link that drops large
+//!   packets. Any member with a much faster quorum is better, also a witness.
+//! - **Its own disk is slow.** The followers can commit without the leader's disk, so one stall is
+//!   tolerated while it holds up no write. Three slow fsyncs within 30 seconds are not.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_base::backoff::Backoff;
+use kontiki_base::env::MonoTime;
+use kontiki_base::ids::{LogIndex, MemberId};
+use kontiki_base::mutant;
+use kontiki_proto::store::{Contact, HandOver, Health};
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::survey::{self, Assume};
+use super::transfer::{self, can_lead};
+use crate::raft::consensus::{RaftStatus, Role};
+use crate::raft::inner::Inner;
+use crate::raft::types::Membership;
+use crate::raft::wire::survey::{View, Views};
+
+/// This many slow fsyncs within [`SLOW_FSYNC_WINDOW`] are a symptom.
+const SLOW_FSYNC_THRESHOLD: usize = 3;
+const SLOW_FSYNC_WINDOW: Duration = Duration::from_secs(30);
+
+/// The pause after a survey that has found no better member.
+const SURVEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
+
+/// Minimum time between two leadership transfers that a member makes because of its own disk, while
+/// writes succeed. Disks that are slow in turn must not move leadership in a circle.
+const TRANSFER_COOLDOWN_PERIOD: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Symptom {
+    StalledCommits,
+    /// The leader's disk holds up writes, or is about to.
+    StalledDisk,
+    SlowDisk,
+}
+
+/// Counts the slow fsyncs within [`SLOW_FSYNC_WINDOW`].
+#[derive(Debug, Default)]
+struct SlowFsyncs {
+    observed_at: VecDeque<MonoTime>,
+    /// The meter's count at the last sample.
+    total: u64,
+}
+
+impl SlowFsyncs {
+    fn are_frequent(&mut self, now: MonoTime, total: u64) -> bool {
+        self.observed_at.extend((self.total..total).map(|_| now));
+        self.total = total;
+        self.observed_at
+            .retain(|at| now.since(*at) <= SLOW_FSYNC_WINDOW);
+        self.observed_at.len() >= SLOW_FSYNC_THRESHOLD
+    }
+}
+
+/// Measures for how long an index has not advanced, although entries are waiting.
+#[derive(Debug, Default)]
+struct Stall(Option<(LogIndex, MonoTime)>);
+
+impl Stall {
+    fn duration(&mut self, now: MonoTime, index: LogIndex, target: LogIndex) -> Duration {
+        let unchanged = self.0.filter(|(stalled_at, _)| *stalled_at == index);
+        self.0 = (index < target).then(|| unchanged.unwrap_or((index, now)));
+        self.0.map_or(Duration::ZERO, |(_, since)| now.since(since))
+    }
+}
+
+/// The symptoms of one term as the leader.
+#[derive(Debug, Default)]
+struct Detector {
+    slow_fsyncs: SlowFsyncs,
+    commit: Stall,
+    apply: Stall,
+}
+
+impl Detector {
+    fn symptom(&mut self, inner: &Inner, status: &RaftStatus) -> Option<Symptom> {
+        let now = inner.now();
+        let sample = inner.fsync_meter.sample();
+        let slow = inner.fsync_meter.slow_threshold();
+        let is_slow = self.slow_fsyncs.are_frequent(now, sample.slow_count);
+        let commit_stall = self
+            .commit
+            .duration(now, status.committed, status.last_index);
+        let apply_stall = self.apply.duration(now, status.applied, status.committed);
+        let holds_up_writes = commit_stall.max(apply_stall) >= slow || inner.wal.is_backlogged();
+        if commit_stall >= inner.timings.election.1 {
+            Some(Symptom::StalledCommits)
+        } else if inner.fsync_meter.is_hung() || (sample.pending >= slow * 2 && holds_up_writes) {
+            Some(Symptom::StalledDisk)
+        } else {
+            (is_slow && sample.latency() > slow).then_some(Symptom::SlowDisk)
+        }
+    }
+}
+
+pub(crate) async fn run(inner: Arc<Inner>) {
+    futures::join!(watch_symptoms(&inner), sample_health(&inner));
+}
+
+async fn watch_symptoms(inner: &Inner) {
+    let mut detector = Detector::default();
+    let mut backoff = SURVEY_BACKOFF;
+    let mut next_survey = MonoTime::default();
+    let mut cooldown_until = MonoTime::default();
+    while !inner.is_stopped() {
+        inner.env.sleep(sample_interval(inner)).await;
+        let status = inner.status.borrow().clone();
+        let has_other_voters = status.members.iter().filter(|it| !it.learner).count() > 1;
+        if status.role != Role::Leader || !has_other_voters {
+            // Slow fsyncs under another leader do not count.
+            detector = Detector::default();
+            detector.slow_fsyncs.total = inner.fsync_meter.sample().slow_count;
+            backoff = SURVEY_BACKOFF;
+            continue;
+        }
+        let now = inner.now();
+        if now.since(next_survey) > SLOW_FSYNC_WINDOW {
+            backoff = SURVEY_BACKOFF;
+        }
+        // A leader without a quorum has already released its followers.
+        let Some(symptom) = detector.symptom(inner, &status).filter(|symptom| {
+            let may_transfer = *symptom != Symptom::SlowDisk || now >= cooldown_until;
+            status.leader.is_some() && now >= next_survey && may_transfer
+        }) else {
+            continue;
+        };
+        let successor = find_better_member(inner, symptom).await;
+        next_survey = inner.now().plus(backoff.next_delay());
+        // The symptom may have ended before the others measured their disks.
+        let status = inner.status.borrow().clone();
+        if let Some((successor, reason)) = successor
+            && detector.symptom(inner, &status).is_some()
+        {
+            tracing::warn!(%successor, ?symptom, "another member is faster; transferring leadership");
+            cooldown_until = inner.now().plus(TRANSFER_COOLDOWN_PERIOD);
+            transfer::resign_to(inner, successor, reason).await;
+        }
+    }
+}
+
+/// Returns the time in which `id` could both commit and apply an entry.
+fn write_latency(
+    membership: &Membership,
+    id: u64,
+    view: &View,
+    assume: Assume,
+) -> Option<Duration> {
+    let quorum = survey::quorum_latency(membership, view, assume)?;
+    Some(quorum.max(survey::disk_latency(view, id, assume)?))
+}
+
+/// Returns a member that would be a clearly better leader, and the reason to give way to it.
+async fn find_better_member(inner: &Inner, symptom: Symptom) -> Option<(MemberId, HandOver)> {
+    let stored = inner.current_membership();
+    let membership = stored.membership();
+    let me = inner.id.get();
+    let slow = inner.fsync_meter.slow_threshold();
+    // Mutant M130: a slow leader gives way to any member.
+    mutant!("M130", {
+        let other = membership.voter_ids().find(|id| *id != me)?;
+        return Some((MemberId::new(other), HandOver::StallingDisk));
+    });
+    let own = survey::own_view(inner).await;
+    let own_latency = write_latency(membership, me, &own, Assume::Best);
+    // Commits also stall under overload, and while a follower gets a snapshot.
+    if own_latency.is_some_and(|latency| latency < slow) {
+        return None;
+    }
+    // Mutant M131: a leader whose quorum cannot commit keeps leading.
+    let has_stalled = mutant!("M131", symptom == Symptom::StalledCommits, false);
+    let has_slow_disk = inner.fsync_meter.sample().latency() > slow;
+    let margin = inner.timings.election.0;
+    let best = |views: &Views| {
+        let better = views.iter().filter_map(|(id, view)| {
+            let latency = write_latency(membership, *id, view, Assume::Worst)?;
+            let can_lead = can_lead(inner, MemberId::new(*id));
+            let is_faster = own_latency.is_some_and(|own| latency * 2 < own);
+            let reason = if has_slow_disk && is_faster && can_lead {
+                HandOver::StallingDisk
+            } else if has_stalled && survey::commits_sooner(membership, view, &own, margin) {
+                own_latency.map_or(HandOver::Unreachable, |_| HandOver::StallingDisk)
+            } else {
+                return None;
+            };
+            Some((!can_lead, latency, MemberId::new(*id), reason))
+        });
+        better.min()
+    };
+    let is_enough = |views: &Views| best(views).is_some_and(|(cannot_lead, ..)| !cannot_lead);
+    let views = survey::other_views(inner, has_stalled, is_enough).await;
+    best(&views).map(|(_, _, id, reason)| (id, reason))
+}
+
+fn sample_interval(inner: &Inner) -> Duration {
+    inner.fsync_meter.slow_threshold() / 2
+}
+
+async fn sample_health(inner: &Inner) {
+    let interval = sample_interval(inner);
+    loop {
+        let before = inner.now();
+        inner.env.sleep(interval).await;
+        if inner.is_stopped() {
+            return;
+        }
+        let sample = inner.fsync_meter.sample();
+        let paused = inner.now().since(before).saturating_sub(interval);
+        record_health(inner, sample.slow_count, sample.pending, paused);
+    }
+}
+
+/// Records the leader's disk latency and last contact with each peer, so that a later loss of
+/// leadership can be explained.
+fn record_health(inner: &Inner, slow_syncs: u64, stalled: Duration, paused: Duration) {
+    let metrics = inner.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let Some(heartbeat) = &metrics.heartbeat else {
+        return;
+    };
+    let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
+    let others = heartbeat.iter().filter(|(id, _)| **id != inner.id.get());
+    let contacts = others
+        .map(|(id, at)| Contact {
+            member_id: *id,
+            ago_ms: at.as_ref().map(|at| millis(at.elapsed())),
+        })
+        .collect();
+    inner.election_history.record_health(Health {
+        slow_syncs,
+        stalled_ms: millis(stalled),
+        paused_ms: millis(paused),
+        contacts,
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> MonoTime {
+        MonoTime(Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn only_recent_slow_fsyncs_count() {
+        let mut slow = SlowFsyncs::default();
+        assert!(!slow.are_frequent(at(0), 2));
+        assert!(!slow.are_frequent(at(31), 3));
+        assert!(slow.are_frequent(at(32), 5));
+    }
+
+    #[test]
+    fn stall_ends_when_the_index_advances_or_nothing_waits() {
+        let mut stall = Stall::default();
+        let mut seconds = |now, index, target| {
+            let duration = stall.duration(at(now), LogIndex::new(index), LogIndex::new(target));
+            duration.as_secs()
+        };
+        assert_eq!([seconds(0, 5, 5), seconds(9, 5, 6)], [0, 0]);
+        assert_eq!([seconds(11, 5, 8), seconds(12, 6, 8)], [2, 0]);
+    }
+}
