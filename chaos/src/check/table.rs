@@ -546,6 +546,16 @@ pub(super) const RULES: &[(&str, &str)] = &[
          5 s old",
     ),
     (
+        "liveness-progress",
+        "if a member has working links to a majority whose disks complete writes, a write succeeds \
+         within 15 s plus 15 times the slowest fsync",
+    ),
+    (
+        "liveness-needless-election",
+        "a leader is replaced only if another would be clearly better, and not at all once that \
+         time has passed",
+    ),
+    (
         "upgrade-one-at-a-time",
         "an upgrade never restarts two members at once",
     ),

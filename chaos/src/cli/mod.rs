@@ -247,9 +247,12 @@ fn simulate_until_interrupted(args: &SimArgs) -> anyhow::Result<CommandResult> {
         terminated().await;
         interrupted_by_signal.store(true, Ordering::Relaxed);
     });
-    let simulate = match args.upgrades {
-        true => crate::sim::upgrade::cli::sim,
-        false => crate::sim::cli::sim,
+    let simulate = if args.upgrades {
+        crate::sim::upgrade::cli::sim
+    } else if args.liveness {
+        crate::sim::liveness::cli::sim
+    } else {
+        crate::sim::cli::sim
     };
     tokio::task::block_in_place(|| simulate(args, &interrupted))
 }

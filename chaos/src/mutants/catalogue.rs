@@ -53,6 +53,13 @@ impl Mutant {
             .all(|check| check.starts_with("upgrade-"))
     }
 
+    /// Returns whether the mutant only costs availability, which has a simulation of its own.
+    pub fn needs_liveness(&self) -> bool {
+        self.expected_checks
+            .iter()
+            .all(|check| check.starts_with("liveness-"))
+    }
+
     /// Returns whether the mutant shows only after minutes, so that it needs the `long-running`
     /// plan instead of seeded schedules.
     pub fn needs_long_run(&self) -> bool {
@@ -197,6 +204,13 @@ catalogue! {
     "M124" "agents/cluster/src/upgrade/step/server.rs" "an upgrade restarts a member while another is down", "a missing precondition" => "upgrade-quorum" | "upgrade-one-at-a-time";
     "M125" "agents/cluster/src/lifecycle/data_format.rs" "the data format is raised while a member can still be rolled back", "a missing precondition" => "upgrade-final";
     "M126" "agents/cluster/src/upgrade/step/updater.rs" "an upgrade does not wait for a trial that a cancelled one has begun", "Kontiki 0.4.0" => "upgrade-one-at-a-time" | "upgrade-complete" | "upgrade-skew";
+    "M127" "store/src/raft/leadership/campaign.rs" "the election timeout does not follow the disks", "Kontiki 0.4.0" => "liveness-progress" | "liveness-needless-election";
+    "M128" "store/src/raft/leadership/check_quorum.rs" "a leader without a quorum keeps its followers from electing another", "Kontiki 0.4.0" => "liveness-progress";
+    "M129" "store/src/raft/leadership/campaign.rs" "the only member with a quorum cannot lead, because its log is behind", "Raft's election restriction" => "liveness-progress";
+    "M130" "store/src/raft/leadership/slow_leader.rs" "a slow leader gives way to any member", "Kontiki 0.4.0" => "liveness-needless-election" | "liveness-progress";
+    "M131" "store/src/raft/leadership/slow_leader.rs" "a leader whose quorum cannot commit keeps leading", "Kontiki 0.4.0" => "liveness-progress";
+    "M132" "store/src/raft/leadership/check_quorum.rs" "a leader loses its quorum when the followers' disks are slow", "Kontiki 0.4.0" => "liveness-needless-election" | "liveness-progress";
+    "M133" "store/src/raft/storage/log_store.rs" "a leader sends no heartbeats while it purges its WAL", "Kontiki 0.4.0" => "liveness-needless-election" | "liveness-progress";
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use crate::plan::HumanDuration;
 use crate::real::args::parse_duration;
 use crate::sim::cli::{plan_replay_command, replay_command};
 use crate::sim::schedule::scenario::Scenario;
-use crate::sim::upgrade;
+use crate::sim::{liveness, upgrade};
 
 /// Arguments of `kontiki chaos score`.
 #[derive(Debug, Args)]
@@ -94,6 +94,8 @@ pub enum TrialSetup {
     Cell(&'static str),
     /// The simulation of upgrades.
     Upgrades,
+    /// The search for liveness failures.
+    Liveness,
 }
 
 /// The plan for mutants that show only after minutes.
@@ -113,6 +115,7 @@ impl TrialSetup {
             Self::Nodes(nodes) | Self::Scenario(_, nodes) => replay_command(seed, time, nodes),
             Self::Cell(cell) => format!("kontiki chaos matrix '^{cell}$'"),
             Self::Upgrades => upgrade::cli::replay_command(seed, upgrade::cli::FAULT_TIME),
+            Self::Liveness => liveness::cli::replay_command(seed),
             Self::LongRun => plan_replay_command(seed, LONG_RUN_PLAN, Some(LONG_RUN_DURATION.0)),
         }
     }
@@ -122,7 +125,9 @@ impl TrialSetup {
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         let candidates = args.from..args.from.saturating_add(MAX_SEED_RANGE);
         match self {
-            Self::Nodes(_) | Self::LongRun | Self::Upgrades => candidates.take(count).collect(),
+            Self::Nodes(_) | Self::LongRun | Self::Upgrades | Self::Liveness => {
+                candidates.take(count).collect()
+            }
             Self::Cell(_) => candidates.take(count.min(1)).collect(),
             Self::Scenario(scenario, nodes) => candidates
                 .filter(|seed| Scenario::of_seed(*seed, args.time.0, nodes) == Some(scenario))
@@ -279,6 +284,7 @@ fn trial_setup(args: &ScoreArgs, mutant: &Mutant) -> Result<TrialSetup> {
             None => bail!("{} needs the unknown scenario {name}", mutant.id),
         },
         None if mutant.needs_upgrades() => TrialSetup::Upgrades,
+        None if mutant.needs_liveness() => TrialSetup::Liveness,
         None if mutant.needs_long_run() => TrialSetup::LongRun,
         None if mutant.is_store_only() => TrialSetup::Nodes(0),
         None => TrialSetup::Nodes(args.nodes),

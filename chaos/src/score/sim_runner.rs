@@ -41,7 +41,8 @@ mod with_mutants {
     use crate::sim::cli::schedule_for_seed;
     use crate::sim::run::run as simulate;
     use crate::sim::schedule::Schedule;
-    use crate::sim::upgrade;
+    use crate::sim::seed_runs::SeedOutcome;
+    use crate::sim::{liveness, upgrade};
     use crate::verdict::Verdict;
 
     /// Runs mutation trials as simulations.
@@ -50,7 +51,7 @@ mod with_mutants {
         version: &'a str,
         /// The history of the most recent trial.
         last_history: History,
-        /// The events of the most recent trial of upgrades, which has no history.
+        /// The events of the most recent trial, if it has no history.
         last_trace: Vec<String>,
         mutant: Option<&'static str>,
         /// Where a cell writes its reports. Without it, they are deleted.
@@ -65,10 +66,9 @@ mod with_mutants {
     }
 
     impl SimRunner<'_> {
-        fn run_upgrades(&mut self, seed: u64) -> Result<TrialResult> {
+        fn run_seed(&mut self, run: impl FnOnce() -> Result<SeedOutcome>) -> Result<TrialResult> {
             let cpu_before = process_cpu_time();
-            let outcome =
-                upgrade::run(&upgrade::Releases::sign()?, seed, upgrade::cli::FAULT_TIME)?;
+            let outcome = run()?;
             self.last_trace = outcome.trace;
             let violations = outcome.violation.into_iter();
             Ok(TrialResult {
@@ -100,7 +100,12 @@ mod with_mutants {
         fn run_trial(&mut self, seed: u64, setup: TrialSetup) -> Result<TrialResult> {
             let schedule = match setup {
                 TrialSetup::Cell(name) => return self.run_cell(name),
-                TrialSetup::Upgrades => return self.run_upgrades(seed),
+                TrialSetup::Upgrades => {
+                    let releases = upgrade::Releases::sign()?;
+                    return self
+                        .run_seed(|| upgrade::run(&releases, seed, upgrade::cli::FAULT_TIME));
+                }
+                TrialSetup::Liveness => return self.run_seed(|| Ok(liveness::run(seed)?.0)),
                 TrialSetup::Nodes(nodes) | TrialSetup::Scenario(_, nodes) => {
                     schedule_for_seed(seed, self.fault_duration, nodes)
                 }
@@ -139,7 +144,7 @@ mod with_mutants {
             if matches!(mutant.needs, Some(Needs::Cell(_))) {
                 return Ok(());
             }
-            if mutant.needs_upgrades() {
+            if mutant.needs_upgrades() || mutant.needs_liveness() {
                 return std::fs::create_dir_all(dir)
                     .and_then(|()| {
                         std::fs::write(dir.join("trace.txt"), self.last_trace.join("\n"))

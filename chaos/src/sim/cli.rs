@@ -75,6 +75,14 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["nodes", "plan", "regress", "out", "jobs"])]
     pub upgrades: bool,
 
+    /// Search instead for faulty links, disks and members under which the store could take writes
+    /// and does not, or changes its leader for no gain
+    #[arg(
+        long,
+        conflicts_with_all = ["nodes", "plan", "regress", "out", "jobs", "time", "upgrades"]
+    )]
+    pub liveness: bool,
+
     /// Check determinism by running every N-th seed twice and comparing the traces (0 disables the
     /// check)
     #[arg(long, value_name = "N", default_value_t = 20)]

@@ -121,6 +121,8 @@ pub struct SimCluster {
     pub backups: Arc<SimBackups>,
     /// The directory for the run's real files.
     pub scratch: PathBuf,
+    /// The request timeout of the members that start from now on.
+    pub request_timeout: Duration,
 }
 
 fn member_name(n: NodeId) -> String {
@@ -166,6 +168,7 @@ impl SimCluster {
             votes,
             disk_rng,
             scratch,
+            request_timeout: Duration::from_secs(5),
         };
         let initial_members = NodeId::from(knobs.members);
         cluster.hosts = (0..initial_members + NodeId::from(knobs.spares))
@@ -199,7 +202,7 @@ impl SimCluster {
         config.cluster_token = CLUSTER_TOKEN.into();
         config.progress_notify_interval = Duration::from_secs(2);
         config.timings = Timings {
-            request: Duration::from_secs(5),
+            request: self.request_timeout,
             flush_interval: Duration::from_millis(self.knobs.flush_every_ms.into()),
             flush_bytes: self.knobs.flush_bytes.into(),
             retain_wal_bytes: self.knobs.keep_log_bytes.into(),

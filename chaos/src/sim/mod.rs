@@ -18,6 +18,8 @@
 //! - [`step_aside`]: checks that a sick server gives up leadership.
 //! - [`run`]: one run from start to verdict.
 //! - [`cli`]: `kontiki chaos sim` and `kontiki chaos replay`.
+//! - [`seed_runs`]: runs many seeds of the two simulations that follow.
+//! - [`liveness`]: searches for conditions under which the store stops although it could go on.
 //! - [`upgrade`]: a separate, much smaller simulation of rolling upgrades.
 
 #[cfg(test)]
@@ -27,12 +29,14 @@ pub mod cli;
 pub mod cluster;
 pub mod etcd;
 pub mod kube;
+pub mod liveness;
 pub mod nemesis;
 pub mod oracle;
 pub mod refusals;
 pub mod run;
 pub mod runtime;
 pub mod schedule;
+pub mod seed_runs;
 pub mod step_aside;
 #[cfg(test)]
 mod tests;

@@ -120,11 +120,27 @@ fn run_on_thread(
     seed: u64,
     simulation: impl AsyncFnOnce(PathBuf) -> Outcome + Send + 'static,
 ) -> anyhow::Result<Outcome> {
+    let (mut outcome, failures) = on_sim_thread(seed, simulation)?;
+    let alarms = failures
+        .iter()
+        .map(|f| (f.check.to_owned(), f.detail.clone()));
+    outcome.history.alarms.extend(alarms);
+    // These come first, because what the checkers find is usually their consequence.
+    outcome.violations.splice(..0, failures);
+    Ok(outcome)
+}
+
+/// Runs `simulation` on a new thread, with a virtual clock and a scratch directory. Also returns the
+/// panics and failed assertions of the simulated processes.
+pub(super) fn on_sim_thread<T: Send + 'static>(
+    seed: u64,
+    simulation: impl AsyncFnOnce(PathBuf) -> T + Send + 'static,
+) -> anyhow::Result<(T, Vec<Violation>)> {
     install_panic_hook();
     let thread = std::thread::Builder::new()
         .name("sim".into())
         .stack_size(16 << 20)
-        .spawn(move || -> anyhow::Result<Outcome> {
+        .spawn(move || -> anyhow::Result<(T, Vec<Violation>)> {
             FAILURES.set(Some(Vec::new()));
             observe_invariants(seed);
             let scratch = ScratchDir::new()?;
@@ -134,17 +150,11 @@ fn run_on_thread(
             }));
             drop(runtime);
             let failures = FAILURES.take().unwrap_or_default();
-            let mut outcome = result.map_err(|_| {
+            let outcome = result.map_err(|_| {
                 let details: Vec<&str> = failures.iter().map(|f| f.detail.as_str()).collect();
                 anyhow::anyhow!("the simulation itself panicked: {}", details.join("; "))
             })?;
-            let alarms = failures
-                .iter()
-                .map(|f| (f.check.to_owned(), f.detail.clone()));
-            outcome.history.alarms.extend(alarms);
-            // These come first, because what the checkers find is usually their consequence.
-            outcome.violations.splice(..0, failures);
-            Ok(outcome)
+            Ok((outcome, failures))
         })?;
     thread
         .join()
@@ -450,7 +460,7 @@ async fn observe_for(cluster: &SimCluster, time: Duration) {
     }
 }
 
-fn observe_members(cluster: &SimCluster) {
+pub(super) fn observe_members(cluster: &SimCluster) {
     for n in 0..cluster.hosts.len() {
         if let Some(member) = cluster.member(n) {
             cluster.oracle.observe(cluster.hosts[n].node, &member);

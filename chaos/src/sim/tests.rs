@@ -234,6 +234,9 @@ fn run_command_from_env() {
     let line = std::env::var("KONTIKI_CHAOS").unwrap_or_default();
     let verdict =
         match CommandLine::parse_from(std::iter::once("chaos").chain(line.split_whitespace())) {
+            CommandLine::Sim(args) if args.liveness => {
+                super::liveness::cli::sim(&args, &AtomicBool::new(false))
+            }
             CommandLine::Sim(args) => super::cli::sim(&args, &AtomicBool::new(false)),
             CommandLine::Replay(args) => super::cli::replay(&args, "test"),
         };

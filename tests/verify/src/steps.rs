@@ -216,6 +216,7 @@ const SLOW_CHECKS: &[Step] = &[
         "kontiki chaos sim --plan false-alarms --from 1 --seeds 3 --out target",
     ]),
     step("sim-upgrades", &[OPTIMIZED, "kontiki chaos sim --upgrades --from 1 --seeds 500"]),
+    step("sim-liveness", &[OPTIMIZED, "kontiki chaos sim --liveness --from 1 --seeds 1000"]),
     step("sim-black-friday", &[OPTIMIZED, "kontiki chaos replay 0 --plan black-friday"]),
     step("sim-long-running", &[OPTIMIZED, "kontiki chaos replay 0 --plan long-running"]),
     // With a target directory of its own, so that target/release/kontiki never has mutants.

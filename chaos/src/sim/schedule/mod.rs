@@ -376,7 +376,7 @@ impl Schedule {
     }
 }
 
-fn random_knobs(rng: &mut RngStream) -> Knobs {
+pub(super) fn random_knobs(rng: &mut RngStream) -> Knobs {
     let segment_bytes = *rng.pick(&[32 << 10, 64 << 10, 256 << 10]);
     Knobs {
         members: *rng.pick(&[1, 3, 3, 3, 3, 5, 5]),

@@ -6,6 +6,7 @@
 //! - A lost packet is retransmitted, so its message is late.
 //! - A cut link is silent. Callers notice through their own timeouts, and a connection breaks when
 //!   its keepalive pings go unanswered.
+//! - A link that drops large packets is silent for the messages that need one.
 //! - A blocked port is silent too, but only for the connections that are made to it.
 //! - When a process dies, its connections close after one message delay and its machine refuses new
 //!   ones. A machine without power does neither.
@@ -42,6 +43,8 @@ struct Link {
     /// When the link will have transmitted everything that is queued.
     busy_until: Instant,
     cut: bool,
+    /// The size of the largest packet that arrives, or `None` for any size.
+    mtu: Option<usize>,
 }
 
 /// A process on the network, with its listeners.
@@ -121,6 +124,7 @@ impl Link {
             bandwidth: None,
             busy_until: Instant::now(),
             cut: false,
+            mtu: None,
         }
     }
 
@@ -256,6 +260,18 @@ impl Net {
         self.notify_change();
     }
 
+    /// Drops the packets in one direction that are larger than `mtu`, without telling the sender.
+    pub fn set_mtu(&self, from: NodeId, to: NodeId, mtu: Option<usize>) {
+        self.update_link(from, to, |link| link.mtu = mtu);
+        self.notify_change();
+    }
+
+    /// Returns whether a message of this size needs no packet that is too large for the link.
+    pub fn fits(&self, from: NodeId, to: NodeId, bytes: usize) -> bool {
+        let mtu = self.lock().links.get(&(from, to)).and_then(|link| link.mtu);
+        mtu.is_none_or(|mtu| bytes + OVERHEAD_BYTES <= mtu)
+    }
+
     /// Blocks exactly these routes.
     pub fn set_blocked(&self, routes: BTreeSet<Route>) {
         self.lock().blocked = routes;
@@ -380,7 +396,7 @@ impl Net {
         let generation = self.generation(to);
         tokio::time::sleep(self.transit_time(from, to, bytes)).await;
         let mut backoff = RETRANSMIT_BACKOFF;
-        while !self.is_open(from, to) {
+        while !self.is_open(from, to) || !self.fits(from, to, bytes) {
             if started.elapsed() >= timeout {
                 self.lock().lost += 1;
                 self.trace.record(from, TraceEvent::Lost, u64::from(to), 0);

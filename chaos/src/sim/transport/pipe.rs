@@ -67,7 +67,7 @@ pub enum Direction {
 
 /// Creates a pipe that forwards messages until either end is dropped. Pipes that share a
 /// `connection` break together.
-pub fn pipe<T: Send + 'static>(
+pub fn pipe<T: WireSize + Send + 'static>(
     net: &Arc<Net>,
     direction: Direction,
     from: NodeId,
@@ -148,7 +148,7 @@ struct Pump<T> {
     output: mpsc::Sender<Item<T>>,
 }
 
-impl<T: Send + 'static> Pump<T> {
+impl<T: WireSize + Send + 'static> Pump<T> {
     async fn run(self) {
         let Self {
             net,
@@ -182,7 +182,7 @@ impl<T: Send + 'static> Pump<T> {
 
 /// Forwards messages until the writer ends the stream (returns `true`) or the reader is dropped
 /// (returns `false`).
-async fn forward_all<T>(
+async fn forward_all<T: WireSize>(
     net: &Net,
     connection: &Connection,
     (from, to): (NodeId, NodeId),
@@ -191,6 +191,7 @@ async fn forward_all<T>(
 ) -> bool {
     while let Some((due, message)) = input.recv().await {
         tokio::time::sleep_until(due).await;
+        wait_until_fits(net, connection, (from, to), message.wire_size()).await;
         wait_until_open(net, connection, from, to).await;
         net.trace()
             .record(to, TraceEvent::Arrive, u64::from(from), 2);
@@ -206,6 +207,25 @@ async fn forward_all<T>(
     tokio::time::sleep(net.transit_time(from, to, 0)).await;
     wait_until_open(net, connection, from, to).await;
     true
+}
+
+/// Breaks the connection if a message stays too large for the link, as TCP's user timeout does.
+async fn wait_until_fits(
+    net: &Net,
+    connection: &Connection,
+    (from, to): (NodeId, NodeId),
+    bytes: usize,
+) {
+    if net.fits(from, to, bytes) {
+        return;
+    }
+    let mut changes = net.subscribe();
+    let fits = changes.wait_for(|_| net.fits(from, to, bytes));
+    let waited = tokio::time::timeout(DEAD_CONNECTION_TIMEOUT, fits).await;
+    if waited.map(drop).is_err() {
+        connection.broken.send_replace(true);
+        std::future::pending::<()>().await;
+    }
 }
 
 async fn wait_until_open(net: &Net, connection: &Connection, from: NodeId, to: NodeId) {

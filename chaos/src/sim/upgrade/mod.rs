@@ -26,4 +26,4 @@ mod releases;
 mod run;
 
 pub use releases::Releases;
-pub use run::{Outcome, run};
+pub use run::run;

@@ -1,6 +1,5 @@
 //! One simulated run: upgrades under faults, and then an upgrade that must succeed.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -15,21 +14,12 @@ use super::operator::{self, Operator};
 use super::processes::{step_supervisor, step_updater};
 use super::releases::{NEW, OLD, Releases};
 use crate::check::Violation;
+use crate::sim::seed_runs::SeedOutcome;
 
 /// Longer than any fault, and than the back-off of an updater after it.
 const RECOVERY_TIME: Duration = Duration::from_secs(130);
 /// Enough for a turn that stalls, and for the turns of all other machines.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(900);
-
-#[derive(Debug, PartialEq)]
-pub struct Outcome {
-    /// A run ends at its first violation.
-    pub violation: Option<Violation>,
-    /// How often each kind of fault was injected.
-    pub faults: BTreeMap<&'static str, u64>,
-    pub simulated: Duration,
-    pub trace: Vec<String>,
-}
 
 /// Why a run ends early.
 enum Stop {
@@ -140,7 +130,7 @@ impl Run<'_> {
 ///
 /// # Errors
 /// Fails if the simulation cannot continue.
-pub fn run(releases: &Releases, seed: u64, fault_time: Duration) -> Result<Outcome> {
+pub fn run(releases: &Releases, seed: u64, fault_time: Duration) -> Result<SeedOutcome> {
     let mut run = Run {
         releases,
         cluster: Cluster::new(seed),
@@ -153,7 +143,7 @@ pub fn run(releases: &Releases, seed: u64, fault_time: Duration) -> Result<Outco
         Err(Stop::Error(error)) => return Err(error.context(format!("seed {seed}"))),
     };
     let faults = run.cluster.faults;
-    Ok(Outcome {
+    Ok(SeedOutcome {
         violation,
         faults: faults.counts,
         simulated: faults.now,
@@ -163,6 +153,8 @@ pub fn run(releases: &Releases, seed: u64, fault_time: Duration) -> Result<Outco
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     const FAULT_TIME: Duration = Duration::from_secs(300);

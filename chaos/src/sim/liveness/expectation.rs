@@ -1,0 +1,131 @@
+//! What a cluster must do under given conditions. This follows from the graph of links and from the
+//! fsync times alone.
+
+use std::time::Duration;
+
+use super::conditions::{Conditions, LinkFault, Process};
+
+/// The time to notice a fault and to find a leader, which can take several elections.
+const RECOVERY_TIME: Duration = Duration::from_secs(15);
+/// The number of fsyncs that those elections and the first write may take in a row.
+const RECOVERY_FSYNCS: u32 = 15;
+
+/// A leader with a commit time of up to this has no reason to give way.
+const GOOD_COMMIT_TIME: Duration = Duration::from_millis(250);
+
+/// Returns the time that `member` would need for a commit as the leader: the fsync time of its own
+/// disk, or of the slowest member in its best majority. `None` if it has no majority.
+fn commit_time(
+    conditions: &Conditions,
+    member: usize,
+    is_linked: impl Fn(usize) -> bool,
+) -> Option<Duration> {
+    let fsync = |n: usize| {
+        let machine = conditions.machines[n];
+        machine
+            .fsync
+            .filter(|_| machine.process == Process::Running)
+    };
+    let members = conditions.machines.len();
+    let majority = (0..members).filter(|n| *n == member || is_linked(*n));
+    let mut times: Vec<Duration> = majority.filter_map(fsync).collect();
+    times.sort_unstable();
+    Some(fsync(member)?.max(*times.get(members / 2)?))
+}
+
+/// Returns whether two members can certainly exchange messages of any size.
+fn link_works(conditions: &Conditions, a: usize, b: usize) -> bool {
+    [(a, b), (b, a)].iter().all(|link| {
+        let fault = conditions.links.get(link);
+        matches!(fault, None | Some(LinkFault::LightLoss))
+    })
+}
+
+/// Returns whether `from` may be able to replicate to `to`.
+fn link_may_work(conditions: &Conditions, from: usize, to: usize) -> bool {
+    use LinkFault::{Blocked, Cut, SmallPackets};
+    let fault = |link| conditions.links.get(&link);
+    !matches!(fault((from, to)), Some(Cut | Blocked | SmallPackets))
+        && fault((to, from)) != Some(&Cut)
+}
+
+/// Returns whether some member has working links to a majority whose disks complete writes.
+pub(super) fn can_progress(conditions: &Conditions) -> bool {
+    (0..conditions.machines.len())
+        .any(|hub| commit_time(conditions, hub, |n| link_works(conditions, hub, n)).is_some())
+}
+
+/// Returns the longest fsync time of a running member. Any of them may take part in an election.
+pub(super) fn slowest_fsync(conditions: &Conditions) -> Duration {
+    let machines = conditions.machines.iter();
+    let running = machines.filter(|machine| machine.process == Process::Running);
+    running.filter_map(|it| it.fsync).max().unwrap_or_default()
+}
+
+/// Returns the longest time without a write, and the time after which the leader no longer changes.
+pub(super) fn recovery_time(conditions: &Conditions) -> Duration {
+    RECOVERY_TIME + slowest_fsync(conditions) * RECOVERY_FSYNCS
+}
+
+/// Returns whether links come and go, so that a leader can lose its majority at any time.
+pub(super) fn is_erratic(conditions: &Conditions) -> bool {
+    let mut faults = conditions.links.values();
+    faults.any(|fault| *fault == LinkFault::HeavyLoss)
+}
+
+/// Returns whether no other leader would be clearly better than `leader`, at any moment of the change
+/// from `before` to `now`.
+pub(super) fn must_stay(before: &Conditions, now: &Conditions, leader: usize) -> bool {
+    let mut worst = now.clone();
+    for (machine, earlier) in worst.machines.iter_mut().zip(&before.machines) {
+        let fsyncs = machine.fsync.zip(earlier.fsync);
+        let was_running = earlier.process == Process::Running;
+        machine.fsync = fsyncs.map(|(a, b)| a.max(b)).filter(|_| was_running);
+    }
+    let is_linked = |n| link_works(before, leader, n) && link_works(now, leader, n);
+    let Some(own) = commit_time(&worst, leader, is_linked) else {
+        return false;
+    };
+    let others = (0..now.machines.len()).filter(|other| *other != leader);
+    let mut other_times =
+        others.filter_map(|other| commit_time(now, other, |n| link_may_work(now, other, n)));
+    own <= GOOD_COMMIT_TIME || other_times.all(|other| own <= other * 3 / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_needs_one_member_with_a_working_majority() {
+        let mut star = Conditions::healthy(5);
+        for (a, b) in (1..5).flat_map(|a| (1..a).map(move |b| (a, b))) {
+            star.set_link(a, b, LinkFault::Cut);
+        }
+        star.machines[1].process = Process::Paused;
+        star.machines[2].fsync = None;
+        assert!(can_progress(&star));
+        for fault in [LinkFault::Cut, LinkFault::Blocked, LinkFault::SmallPackets] {
+            let mut broken = star.clone();
+            broken.links.insert((3, 0), fault);
+            assert!(!can_progress(&broken), "{fault:?}");
+        }
+        star.machines[0].fsync = None;
+        assert!(!can_progress(&star));
+    }
+
+    #[test]
+    fn leader_must_stay_unless_another_is_clearly_better() {
+        let healthy = Conditions::healthy(3);
+        let mut slow = healthy.clone();
+        for (member, must) in [(0, false), (1, true), (2, true)] {
+            slow.machines[member].fsync = Some(Duration::from_millis(600));
+            assert_eq!(must_stay(&healthy, &slow, 0), must, "{slow}");
+        }
+        let [mut left, mut right] = [healthy.clone(), healthy.clone()];
+        left.set_link(0, 1, LinkFault::Cut);
+        right.set_link(0, 2, LinkFault::Cut);
+        assert!(must_stay(&healthy, &left, 0));
+        assert!(!must_stay(&left, &right, 0), "no majority lasts");
+    }
+}

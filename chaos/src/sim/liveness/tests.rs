@@ -1,0 +1,152 @@
+//! Conditions that have stopped the store, and a few drawn ones.
+
+use std::time::Duration;
+
+use super::conditions::{Conditions, LinkFault, Process};
+use super::phase::{hold, settle};
+use super::run::{run, simulate};
+use super::testbed::Testbed;
+use crate::check::Violation;
+
+type Settled = Result<Duration, Box<Violation>>;
+
+/// Asserts that `scenario` violates nothing, and returns its time without a write.
+fn outage(
+    members: u8,
+    scenario: impl AsyncFnOnce(&mut Testbed) -> Settled + Send + 'static,
+) -> Duration {
+    let (outcome, outage) = simulate(1, members, scenario).unwrap();
+    assert_eq!(outcome.violation, None, "{}", outcome.trace.join("\n"));
+    outage.unwrap()
+}
+
+/// Returns the members in an order that begins with the leader.
+fn roles<const N: usize>(testbed: &Testbed) -> [usize; N] {
+    std::array::from_fn(|n| (testbed.leader.0 + n) % N)
+}
+
+fn with_slow_disks(members: usize, slow: &[usize], fsync_ms: u64) -> Conditions {
+    let mut conditions = Conditions::healthy(members);
+    for member in slow {
+        conditions.machines[*member].fsync = Some(Duration::from_millis(fsync_ms));
+    }
+    conditions
+}
+
+/// Returns five members, of which only `hub` has working links.
+fn star(hub: usize) -> Conditions {
+    let mut conditions = Conditions::healthy(5);
+    for (a, b) in (0..5).flat_map(|a| (0..a).map(move |b| (a, b))) {
+        if a != hub && b != hub {
+            conditions.set_link(a, b, LinkFault::Cut);
+        }
+    }
+    conditions
+}
+
+#[test]
+fn leader_stays_if_no_majority_has_faster_disks() {
+    for (slow, fsync_ms) in [(3, 400), (3, 600), (2, 600), (3, 3_000)] {
+        outage(3, async move |testbed| {
+            let conditions = with_slow_disks(3, &roles::<3>(testbed)[..slow], fsync_ms);
+            settle(testbed, conditions, true).await
+        });
+    }
+}
+
+#[test]
+fn slow_disks_elect_a_leader_in_one_term() {
+    for (fsync_ms, process) in [(600, Process::Killed), (3_000, Process::PoweredOff)] {
+        outage(3, async move |testbed| {
+            let (leader, term) = testbed.leader;
+            let mut conditions = with_slow_disks(3, &[0, 1, 2], fsync_ms);
+            conditions.machines[leader].process = process;
+            let outage = settle(testbed, conditions, true).await?;
+            assert_eq!(testbed.leader.1, term + 1);
+            Ok(outage)
+        });
+    }
+}
+
+#[test]
+fn brief_stall_of_the_leaders_disk_causes_no_election() {
+    outage(3, async |testbed| {
+        let leader = testbed.leader;
+        let mut stalled = Conditions::healthy(3);
+        stalled.machines[leader.0].fsync = None;
+        hold(testbed, stalled, Duration::from_secs(3)).await;
+        let outage = settle(testbed, Conditions::healthy(3), false).await?;
+        assert_eq!(testbed.leader, leader);
+        Ok(outage)
+    });
+}
+
+#[test]
+fn leader_without_a_quorum_releases_its_followers() {
+    let outage = outage(5, async |testbed| {
+        let [leader, dead, first, second, _] = roles(testbed);
+        let mut conditions = Conditions::healthy(5);
+        conditions.machines[dead].process = Process::Killed;
+        conditions.set_link(leader, first, LinkFault::Cut);
+        conditions.set_link(leader, second, LinkFault::Cut);
+        settle(testbed, conditions, true).await
+    });
+    assert!(outage < Duration::from_secs(4), "{outage:?}");
+}
+
+#[test]
+fn only_member_with_links_becomes_the_leader() {
+    let outage = outage(5, async |testbed| {
+        let [_, hub, ..] = roles::<5>(testbed);
+        settle(testbed, star(hub), true).await
+    });
+    assert!(outage < Duration::from_secs(4), "{outage:?}");
+}
+
+#[test]
+fn only_member_with_links_leads_although_its_log_is_behind() {
+    outage(5, async |testbed| {
+        let [leader, hub, ..] = roles::<5>(testbed);
+        let mut lagging = Conditions::healthy(5);
+        lagging.machines[hub].process = Process::Killed;
+        settle(testbed, lagging, true).await?;
+        let mut conditions = star(hub);
+        conditions.machines[leader].process = Process::Killed;
+        settle(testbed, conditions, true).await
+    });
+}
+
+#[test]
+fn leader_that_can_send_only_small_packets_gives_way() {
+    outage(3, async |testbed| {
+        let [leader, first, second] = roles(testbed);
+        let mut conditions = Conditions::healthy(3);
+        conditions.set_link(leader, first, LinkFault::SmallPackets);
+        conditions.set_link(leader, second, LinkFault::SmallPackets);
+        settle(testbed, conditions, true).await
+    });
+}
+
+#[test]
+fn leader_whose_quorum_has_a_hung_disk_gives_way() {
+    outage(5, async |testbed| {
+        let [leader, hung, _, first, second] = roles(testbed);
+        let mut conditions = Conditions::healthy(5);
+        conditions.set_link(leader, first, LinkFault::Cut);
+        conditions.set_link(leader, second, LinkFault::Cut);
+        conditions.machines[hung].fsync = None;
+        settle(testbed, conditions, true).await
+    });
+}
+
+#[test]
+fn drawn_conditions_stop_no_cluster_that_could_go_on() {
+    let mut outages = 0;
+    for seed in 1..=4 {
+        let (outcome, measured) = run(seed).unwrap();
+        let trace = outcome.trace.join("\n");
+        assert_eq!(outcome.violation, None, "seed {seed}:\n{trace}");
+        outages += measured.outages.len();
+    }
+    assert!(outages > 0);
+}
