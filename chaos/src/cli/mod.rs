@@ -77,6 +77,14 @@ pub enum ChaosCommand {
     /// Exit codes: 0 if all cells passed; 1 if a check failed; 2 if a run could not be carried out,
     /// or there is no proof that a fault took effect; 3 if this machine cannot inject a fault.
     Matrix(WithOutput<MatrixArgs>),
+    /// Give `kontiki store` and etcd the same random faults of links, disks and members, and compare
+    /// their time without writes
+    ///
+    /// Requires root.
+    ///
+    /// Exit codes: 0 if Kontiki was never without writes for more than 2 s longer than etcd; 1 if it
+    /// was; 2 if a scenario could not be carried out.
+    Compare(WithOutput<crate::real::compare::CompareArgs>),
     /// Run the checks again on a recorded run
     ///
     /// Exit codes: 0 if the run passed; 1 if a check or the run's command failed; 2 if there is no
@@ -191,6 +199,9 @@ async fn dispatch(args: &ChaosArgs, config: &HarnessConfig) -> anyhow::Result<u8
         }
         ChaosCommand::Matrix(WithOutput { args, output }) => {
             return report(*output, Box::pin(crate::real::matrix::run(args, config))).await;
+        }
+        ChaosCommand::Compare(WithOutput { args, output }) => {
+            return report(*output, Box::pin(crate::real::compare::run(args))).await;
         }
         ChaosCommand::Check(WithOutput { args, output }) => {
             return report(*output, Box::pin(async { check::check(args) })).await;

@@ -2,7 +2,8 @@
 //! member in its own network namespace, and injects faults into its processes, network, disks and
 //! clocks.
 //!
-//! - [`args`], [`bench`](mod@bench), [`doctor`], [`matrix`]: the flags, and the commands next to `real`.
+//! - [`args`], [`bench`](mod@bench), [`compare`], [`doctor`], [`matrix`]: the flags, and the commands
+//!   next to `real`.
 //! - `session`: drives one run from start to finish.
 //! - `cluster`: starts and stops the servers and nodes.
 //! - `net`, `disk`, `dependencies`: the network, disks and outside dependencies that faults act on.
@@ -24,6 +25,7 @@ mod application;
 pub mod args;
 pub mod bench;
 mod cluster;
+pub mod compare;
 mod dependencies;
 mod disk;
 pub mod doctor;

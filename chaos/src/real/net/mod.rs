@@ -209,6 +209,17 @@ impl Net {
         self.nft_apply(&rule).map(drop)
     }
 
+    /// Drops the packets that match any of these nftables expressions for the rest of the run. The
+    /// counter `lost` counts them.
+    pub(crate) fn drop_permanently(
+        &self,
+        matches: impl Iterator<Item = String>,
+    ) -> Result<(), ToolError> {
+        let rule = |it| format!("add rule bridge chaos forward {it} counter name lost drop\n");
+        self.nft_apply(&String::from_iter(matches.map(rule)))
+            .map(drop)
+    }
+
     /// Returns the command prefix that runs a command in a namespace.
     pub(crate) fn nsenter_args(&self, name: &str) -> Vec<String> {
         vec![

@@ -8,11 +8,17 @@ use kontiki_experiment::fault::FaultKind;
 
 use crate::sim::runtime::rng::RngStream;
 
+/// The largest packet that crosses a link with [`LinkFault::SmallPackets`].
+pub(crate) const SMALL_PACKET_BYTES: usize = 1_400;
+
+/// The sizes of the clusters that are drawn.
+pub(super) const CLUSTER_SIZES: [u8; 5] = [3, 3, 5, 5, 7];
+
 /// The fsync times that are drawn, in milliseconds.
 const FSYNC_MS: [u64; 9] = [1, 10, 100, 250, 400, 600, 1_000, 2_000, 3_000];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Process {
+pub(crate) enum Process {
     #[default]
     Running,
     Paused,
@@ -23,32 +29,41 @@ pub(super) enum Process {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Machine {
-    pub(super) process: Process,
+pub(crate) struct Machine {
+    pub(crate) process: Process,
     /// How long an fsync takes. With `None`, it never completes.
-    pub(super) fsync: Option<Duration>,
+    pub(crate) fsync: Option<Duration>,
 }
 
 /// What is wrong with the link from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LinkFault {
+pub(crate) enum LinkFault {
     /// No packet arrives.
     Cut,
     /// A firewall drops the connections that the first member opens.
     Blocked,
-    /// Only packets of up to 1,400 bytes arrive.
+    /// Only packets of up to [`SMALL_PACKET_BYTES`] arrive.
     SmallPackets,
-    /// One packet in a hundred is lost.
     LightLoss,
-    /// Every second packet is lost.
     HeavyLoss,
 }
 
+impl LinkFault {
+    /// Returns the share of packets that are lost at random.
+    pub(crate) const fn loss_percent(self) -> u32 {
+        match self {
+            Self::LightLoss => 1,
+            Self::HeavyLoss => 50,
+            Self::Cut | Self::Blocked | Self::SmallPackets => 0,
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Conditions {
-    pub(super) machines: Vec<Machine>,
+pub(crate) struct Conditions {
+    pub(crate) machines: Vec<Machine>,
     /// The faulty links, by sender and receiver.
-    pub(super) links: BTreeMap<(usize, usize), LinkFault>,
+    pub(crate) links: BTreeMap<(usize, usize), LinkFault>,
 }
 
 impl Conditions {

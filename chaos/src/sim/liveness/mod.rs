@@ -20,4 +20,6 @@ mod testbed;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use conditions::{Conditions, LinkFault, Process, SMALL_PACKET_BYTES};
+pub(crate) use run::draw_with_progress;
 pub use run::run;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::conditions::Conditions;
+use super::conditions::{CLUSTER_SIZES, Conditions};
 use super::expectation::{can_progress, is_erratic};
 use super::phase;
 use super::testbed::Testbed;
@@ -69,13 +69,25 @@ pub(super) fn simulate<T: Send + 'static>(
     Ok((outcome, value))
 }
 
+/// Draws conditions with at least one fault, under which a cluster that n0 leads can go on.
+pub(crate) fn draw_with_progress(seed: u64) -> Conditions {
+    let mut rng = RngStream::new(seed, "liveness-scenario", 0);
+    let members = usize::from(*rng.pick(&CLUSTER_SIZES));
+    loop {
+        let conditions = Conditions::draw(&mut rng, members, 0);
+        if can_progress(&conditions) && conditions.faults().next().is_some() {
+            return conditions;
+        }
+    }
+}
+
 /// Runs one seed.
 ///
 /// # Errors
 /// Fails if the host cannot provide what the run needs.
 pub fn run(seed: u64) -> Result<(SeedOutcome, Measurements)> {
     let mut rng = RngStream::new(seed, "liveness-conditions", 0);
-    let members = *rng.pick(&[3, 3, 5, 5, 7]);
+    let members = *rng.pick(&CLUSTER_SIZES);
     let (mut outcome, value) = simulate(seed, members, async move |testbed| {
         let mut faults = BTreeMap::new();
         let mut measured = Measurements::default();

@@ -14,14 +14,12 @@ use kontiki_store::raft::{Timings, VitalsHandler};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::conditions::{Conditions, LinkFault, Process};
+use super::conditions::{Conditions, LinkFault, Process, SMALL_PACKET_BYTES};
 use crate::sim::cluster::SimCluster;
 use crate::sim::run::observe_members;
 use crate::sim::runtime::trace::{SIMULATOR, Trace, TraceEvent};
 use crate::sim::schedule::Knobs;
 
-/// The largest packet that crosses a link with [`LinkFault::SmallPackets`].
-const SMALL_PACKET_BYTES: usize = 1_400;
 static VALUE: [u8; 2_000] = [b'v'; 2_000];
 const WRITE_INTERVAL: Duration = Duration::from_millis(300);
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(50);
@@ -126,11 +124,7 @@ impl Testbed {
             net.set_cut(from, to, fault == Some(LinkFault::Cut));
             let is_narrow = fault == Some(LinkFault::SmallPackets);
             net.set_mtu(from, to, is_narrow.then_some(SMALL_PACKET_BYTES));
-            let loss_ppm = match fault {
-                Some(LinkFault::LightLoss) => 10_000,
-                Some(LinkFault::HeavyLoss) => 500_000,
-                _ => 0,
-            };
+            let loss_ppm = fault.map_or(0, LinkFault::loss_percent) * 10_000;
             net.set_loss(from, to, loss_ppm, 0);
             if fault == Some(LinkFault::Blocked) {
                 blocked.insert((from, to, Port::Peer));
