@@ -170,6 +170,24 @@ fn pending_replacement_is_deleted_when_node_recovers() {
 }
 
 #[test]
+fn node_whose_status_arrives_before_its_heartbeat_stays_ready() {
+    let mut fixture = Fixture::new(&json!({}));
+    let is_node_ready =
+        |f: &Fixture| meta::is_node_ready(f.cluster.state.node(&f.node_name).unwrap());
+    fixture.advance_unreachable(2);
+    assert!(!is_node_ready(&fixture));
+    let node = fixture.cluster.get(Kind::Node, &fixture.node_name);
+    let mut node = node.unwrap().clone();
+    report_ready(&mut node);
+    fixture.cluster.set_status(Kind::Node, node);
+    while fixture.cluster.step() {}
+    fixture.advance_unreachable(2);
+    assert!(is_node_ready(&fixture));
+    fixture.advance_unreachable(5);
+    assert!(!is_node_ready(&fixture), "no heartbeat has followed");
+}
+
+#[test]
 fn pods_are_unchanged_while_all_nodes_are_unreachable() {
     for head_start_seconds in [0, 1] {
         let mut fixture = Fixture::new(&json!({}));

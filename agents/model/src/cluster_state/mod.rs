@@ -11,6 +11,7 @@ mod heartbeats;
 pub mod job_pods;
 mod pods;
 mod released_pod_cidrs;
+mod returned_nodes;
 mod schedule_changes;
 mod service_index;
 mod volume_index;
@@ -51,6 +52,7 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 pub use pods::Pods;
 pub use released_pod_cidrs::ReleasedPodCidrs;
+pub use returned_nodes::ReturnedNodes;
 pub use schedule_changes::ScheduleChanges;
 pub use service_index::{SERVICE_NAME_LABEL, ServiceIndex};
 pub use volume_index::{VolumeIndex, attributes_classes, pvcs_of_pod};
@@ -248,6 +250,7 @@ macro_rules! cluster_state {
             pub last_tick: WallMs,
             /// Whether the leader hears from no node.
             pub silence: crate::node_silence::ClusterSilence,
+            pub returned_nodes: ReturnedNodes,
             /// Failover leases that the servers have revoked.
             pub revocations: Revocations,
             pub released_pod_cidrs: ReleasedPodCidrs,
@@ -291,6 +294,7 @@ macro_rules! cluster_state {
                     self.volume_index.observe(delta);
                     self.service_index.observe(delta);
                     self.released_pod_cidrs.observe(delta);
+                    self.returned_nodes.observe(delta);
                     self.schedule_changes.observe(delta, self.last_tick);
                     self.deleted_job_pods.observe(delta, &self.jobs);
                 }
@@ -547,6 +551,8 @@ impl ClusterState {
     pub fn tick(&mut self, now: WallMs, liveness: BTreeMap<String, NodeLiveness>) -> Delta {
         if let Some(node_liveness) = liveness.values().next() {
             self.revocations.tick(node_liveness.since_leader_ms);
+            self.returned_nodes
+                .tick(Duration::from_millis(node_liveness.since_leader_ms));
         }
         self.liveness = liveness;
         self.update_silence();

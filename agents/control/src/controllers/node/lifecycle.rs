@@ -128,7 +128,7 @@ fn is_unresponsive(state: &ClusterState, node: &Node) -> bool {
             state.suspicion_period(node)
         )
     };
-    is_silent_for(state, node, grace)
+    is_silent_for(state, node, grace) && !state.returned_nodes.contains(meta::name(&node.metadata))
 }
 
 /// Returns whether the node's silence says little about the node: no node is heard, or none was
