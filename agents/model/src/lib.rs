@@ -19,6 +19,7 @@
 //! - [`proxy`]: a node's nftables rules for Services and NetworkPolicies.
 //! - [`load_balancer`]: the addresses of LoadBalancer Services, and the nodes that hold them.
 //! - [`cluster_network`]: the cluster's CIDRs and DNS settings.
+//! - [`network_conditions`]: the faults that a node reports about its network.
 //! - [`dns`]: answers to cluster DNS queries.
 //! - [`plural`]: counts in messages.
 
@@ -42,6 +43,7 @@ mod lazy;
 pub mod load_balancer;
 pub mod meta;
 pub mod name;
+pub mod network_conditions;
 pub mod node_affinity;
 pub mod node_silence;
 pub mod packed;

@@ -274,6 +274,90 @@ fn address_with_local_policy_follows_ready_endpoints_and_then_terminating_ones()
 }
 
 /// Creates a Service with an address that another load balancer has written.
+fn set_cordoned(c: &mut Cluster, node: &str, is_cordoned: bool) {
+    let patch = json!({ "spec": { "unschedulable": is_cordoned } });
+    c.patch(Kind::Node, node, patch);
+    run_controllers(c);
+}
+
+#[test]
+fn address_leaves_a_cordoned_node_only_for_one_that_is_not() {
+    let mut c = cluster(&["192.0.2.100"]);
+    create(&mut c, "web", 80, json!({}));
+    for (node, is_cordoned, expected) in [
+        ("n1", true, "n0"),
+        ("n0", true, "n2"),
+        ("n2", true, "n2"),
+        ("n1", false, "n1"),
+        ("n0", false, "n1"),
+    ] {
+        set_cordoned(&mut c, node, is_cordoned);
+        assert_eq!(holder(&c, "web"), expected, "{node} {is_cordoned}");
+    }
+    let local = json!({ "spec": { "externalTrafficPolicy": "Local" } });
+    c.patch(Kind::Service, "web", local);
+    set_endpoints(&mut c, &[("n2", true)]);
+    assert_eq!(holder(&c, "web"), "n2", "it has the only endpoint");
+}
+
+fn set_problem(c: &mut Cluster, node: &str, kind: &str, message: &str) {
+    let conditions = json!([
+        { "type": kind, "status": "True", "message": message },
+        { "type": "Ready", "status": "True" },
+    ]);
+    let patch = json!({ "status": { "conditions": conditions } });
+    c.patch(Kind::Node, node, patch);
+    run_controllers(c);
+}
+
+/// Uses the wording of the agents of 0.4.0.
+fn report_unreachable(c: &mut Cluster, node: &str, peers: &str) {
+    let message = format!("pods cannot reach the pods of {peers}: check the firewalls");
+    set_problem(c, node, "PodNetworkProblem", &message);
+}
+
+#[test]
+fn address_leaves_a_node_that_reaches_fewer_endpoints_than_another() {
+    let all = [("n0", true), ("n1", true), ("n2", true)];
+    for (reports, endpoints, expected) in [
+        (&[("n1", "n0"), ("n0", "n1, n2")][..], &all[..], "n1"),
+        (&[("n0", "n1"), ("n1", "n0")], &all, "n2"),
+        // The fault is another node's.
+        (&[("n0", "n1"), ("n1", "n0, n2"), ("n2", "n1")], &all, "n0"),
+        // The other agents may only be stalled.
+        (&[("n0", "n1, n2")], &all[1..], "n0"),
+        (&[("n1", "n0"), ("n0", "n1, n2")], &all[..1], "n0"),
+        (
+            &[("n0", "n1, n2"), ("n1", "n0, n2"), ("n2", "n0, n1")],
+            &all,
+            "n0",
+        ),
+    ] {
+        let mut c = cluster(&["192.0.2.100"]);
+        create(&mut c, "web", 80, json!({}));
+        set_endpoints(&mut c, endpoints);
+        for (node, peers) in reports {
+            report_unreachable(&mut c, node, peers);
+        }
+        assert_eq!(holder(&c, "web"), expected, "{reports:?}");
+        for (node, _) in reports {
+            set_ready(&mut c, node, "True");
+        }
+        assert_eq!(holder(&c, "web"), expected, "after {reports:?}");
+    }
+}
+
+#[test]
+fn address_leaves_a_node_that_cannot_apply_its_service_rules() {
+    let mut c = cluster(&["192.0.2.100"]);
+    create(&mut c, "web", 80, json!({}));
+    for (rules, expected) in [("NetworkPolicies", "n0"), ("Services", "n1")] {
+        let message = format!("cannot apply the nftables rules for IPv4 {rules}: no memory");
+        set_problem(&mut c, "n0", "PacketRulesRefused", &message);
+        assert_eq!(holder(&c, "web"), expected);
+    }
+}
+
 fn create_with_status(c: &mut Cluster, name: &str, ip: &str, overrides: Value) {
     create(c, name, 80, overrides);
     let status = json!({ "loadBalancer": { "ingress": [{ "ip": ip, "ipMode": "VIP" }] } });

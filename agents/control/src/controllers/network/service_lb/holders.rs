@@ -1,7 +1,7 @@
 //! Chooses the node that holds each allocated address.
 //!
-//! A move breaks the connections to the address, so it stays on its node for as long as that node
-//! qualifies. Otherwise it goes to the qualified node that holds the fewest addresses.
+//! A move breaks the connections to the address, so it stays on its node unless another one is
+//! better. Of the best nodes, the one that holds the fewest addresses gets it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,13 +11,15 @@ use k8s_openapi::api::discovery::v1::EndpointConditions;
 use kontiki_machinery::cidr::{self, IpFamily, IpNet};
 
 use super::inputs::{has_local_traffic_policy, is_excluded, sync_failed_event};
+use super::reachability::Reachability;
 use crate::cluster_state::ClusterState;
 use crate::controllers::network::slices::slices_of;
 use crate::load_balancer::SUBNETS_ANNOTATION;
 use crate::load_balancer::assignment::{self, Assignment};
 use crate::meta;
+use crate::network_conditions::has_refused_service_rules;
 use crate::plan::Plan;
-use crate::suspicion::is_suspected;
+use crate::suspicion::{Suspicion, is_suspected};
 use crate::taint::TO_BE_DELETED_TAINT;
 
 /// A node whose agent can hold addresses.
@@ -27,7 +29,22 @@ pub(super) struct Eligible {
     /// Whether it is ready, and not about to be deleted.
     is_available: bool,
     is_suspected: bool,
+    /// This is also true while too many nodes are silent to suspect any.
+    is_silent: bool,
+    has_broken_network: bool,
+    is_cordoned: bool,
     is_behind_nat: bool,
+}
+
+/// What speaks against a node as the holder of an address, the worst first. None of it rules the
+/// node out, because it is still better than no holder.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Drawbacks {
+    is_suspected: bool,
+    has_broken_network: bool,
+    unreachable_endpoints: usize,
+    /// A cordon usually precedes a reboot.
+    is_cordoned: bool,
 }
 
 pub(super) fn eligibility(node: &Node) -> Option<Eligible> {
@@ -39,6 +56,10 @@ pub(super) fn eligibility(node: &Node) -> Option<Eligible> {
         subnets: subnets.collect(),
         is_available: meta::is_node_ready(node) && !is_leaving,
         is_suspected: is_suspected(node),
+        is_silent: Suspicion::of(node) != Suspicion::Cleared,
+        has_broken_network: has_refused_service_rules(node)
+            || meta::node_condition_status(node, "NetworkUnavailable") == "True",
+        is_cordoned: node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true),
         is_behind_nat: meta::is_behind_nat(node),
     })
 }
@@ -63,6 +84,7 @@ impl Shared<'_> {
 pub(super) struct Nodes<'a> {
     state: &'a ClusterState,
     eligible: BTreeMap<&'a str, Eligible>,
+    reachability: Reachability<'a>,
     /// The subnets of all eligible nodes.
     pub(super) subnets: BTreeSet<IpNet>,
 }
@@ -77,6 +99,7 @@ impl<'a> Nodes<'a> {
         Self {
             state,
             subnets: subnets.collect(),
+            reachability: Reachability::new(state),
             eligible,
         }
     }
@@ -146,20 +169,54 @@ impl<'a> Nodes<'a> {
         let preferred = self.nodes_with_endpoints(shared, can_hold, plan);
         let can_serve =
             |name: &str| can_hold(name) && (preferred.is_empty() || preferred.contains(name));
-        let is_trusted = |name: &str| on_link(name).is_some_and(|node| !node.is_suspected);
-        // A suspected node may well be alive, so it is better than one that cannot serve.
-        let has_trusted = (self.eligible.keys()).any(|name| can_serve(name) && is_trusted(name));
-        let qualifies = |name: &str| can_serve(name) && (is_trusted(name) || !has_trusted);
+        let endpoints = self.endpoints_at_risk(shared);
+        let drawbacks = |name: &str, node: &Eligible| {
+            let is_cut = |other: &&&str| self.reachability.is_cut(name, other);
+            Drawbacks {
+                is_suspected: node.is_suspected,
+                has_broken_network: node.has_broken_network,
+                unreachable_endpoints: endpoints.iter().filter(is_cut).count(),
+                is_cordoned: node.is_cordoned,
+            }
+        };
+        let candidates = self.eligible.iter().filter(|(name, _)| can_serve(name));
+        let best = candidates.min_by_key(|(name, node)| {
+            // This is too uncertain to take an address away, but enough not to give one.
+            let is_doubtful = node.is_silent || self.reachability.is_isolated(name);
+            let load = load.get(**name).copied().unwrap_or(0);
+            (is_doubtful, drawbacks(name, node), load)
+        });
         let current = shared
             .current_holder()
             .filter(|name| on_link(name).is_some());
-        if current.as_deref().is_some_and(qualifies) {
-            return current;
-        }
-        let qualified = self.eligible.keys().copied().filter(|name| qualifies(name));
-        let least_loaded = qualified.min_by_key(|name| load.get(*name).copied().unwrap_or(0));
         // If no node is ready, the holder may only be cut off from the servers, and still serve.
-        least_loaded.map(str::to_owned).or(current)
+        let Some((best, best_node)) = best else {
+            return current;
+        };
+        let is_as_good = |name: &String| {
+            let node = on_link(name).filter(|_| can_serve(name));
+            node.is_some_and(|node| drawbacks(name, node) <= drawbacks(best, best_node))
+        };
+        current.filter(is_as_good).or(Some((*best).to_owned()))
+    }
+
+    /// Returns the node of each ready endpoint to which the holder sends traffic over the pod
+    /// network. Returns nothing while that network has no failures.
+    fn endpoints_at_risk(&self, shared: &Shared<'_>) -> Vec<&'a str> {
+        let mut nodes = Vec::new();
+        let family = IpFamily::of(shared.address).name();
+        for service in &shared.services {
+            if self.reachability.has_failures() && !has_local_traffic_policy(service) {
+                let key = meta::key(&service.metadata);
+                let ready = slices_of(self.state, &key)
+                    .filter(|slice| slice.address_type == family)
+                    .flat_map(|slice| slice.endpoints.iter().flatten())
+                    .filter(|e| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true))
+                    .filter_map(|endpoint| self.state.node(endpoint.node_name.as_deref()?));
+                nodes.extend(ready.map(|node| meta::name(&node.metadata)));
+            }
+        }
+        nodes
     }
 
     /// With `externalTrafficPolicy: Local`, returns the nodes that can hold the address and have

@@ -5,6 +5,7 @@
 //! - `allocation`: with ranges, each Service gets an address of its own.
 //! - `claims`: the addresses that Services have by other means.
 //! - `holders`: chooses the node that holds such an address.
+//! - `reachability`: which nodes cannot reach each other's pods.
 //! - `status`: writes the result, and recognizes what this controller wrote.
 //! - `inputs`: accessors of Services and Nodes.
 
@@ -13,6 +14,7 @@ mod claims;
 mod holders;
 mod inputs;
 mod on_nodes;
+mod reachability;
 mod status;
 
 use std::collections::BTreeSet;
@@ -34,6 +36,7 @@ use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::load_balancer::assignment;
 use crate::meta;
+use crate::network_conditions::unreachable_peers;
 use crate::plan::Plan;
 
 /// Uses one key for the whole cluster, so that no address or port is assigned twice.
@@ -66,6 +69,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                     node_addresses(node),
                     meta::is_behind_nat(node),
                     crate::suspicion::is_suspected(node),
+                    Vec::from_iter(unreachable_peers(node).into_iter().map(String::from)),
                 )
             };
             (pair.changed(inputs) || pair.changed(holders::eligibility))
@@ -79,8 +83,10 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .and_then(|slice| service_of(state, slice))
             .is_some_and(|service| {
                 let has_ranges = !state.settings.load_balancer.ranges.is_empty();
+                let has_failures = || state.nodes.all().any(|n| !unreachable_peers(n).is_empty());
                 (has_ranges && meta::key(&service.metadata) == inputs::api_service())
-                    || (wants_load_balancer(service) && has_local_traffic_policy(service))
+                    || (wants_load_balancer(service)
+                        && (has_local_traffic_policy(service) || (has_ranges && has_failures())))
             }),
         _ => false,
     };
