@@ -69,7 +69,11 @@ fn main() -> ExitCode {
     raise_open_file_limit(&cli.command);
     if matches!(
         cli.command,
-        Command::Server(_) | Command::Agent(_) | Command::KubeApiserver(_) | Command::Store(_)
+        Command::Server(_)
+            | Command::Agent(_)
+            | Command::Standby { .. }
+            | Command::KubeApiserver(_)
+            | Command::Store(_)
     ) {
         kontiki_server::memory::disable_huge_pages();
     }
@@ -158,10 +162,11 @@ fn log_filter(cli: &Cli) -> anyhow::Result<String> {
     }
 }
 
-/// Returns whether the command is a long-running service: a server, an agent or a store.
+/// Returns whether the command is a long-running service: a server, an agent, its standby or a store.
 fn is_daemon(command: &Command) -> bool {
     match command {
         Command::Server(Run(_)) | Command::Agent(Run(_)) | Command::KubeApiserver(_) => true,
+        Command::Standby { .. } => true,
         Command::Store(store_args) => store_args.command.is_none(),
         _ => false,
     }

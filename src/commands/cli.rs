@@ -184,6 +184,15 @@ pub(crate) enum Command {
         /// Directory that holds the lease files
         dir: PathBuf,
     },
+    /// Serve DNS and keep load balancer addresses while the agent cannot. Agents start this command
+    /// themselves
+    #[command(hide = true)]
+    Standby {
+        /// Process ID of the agent
+        agent_pid: u32,
+        /// The agent's DNS settings, as JSON
+        settings: String,
+    },
     /// Hold one fault of a chaos experiment. Agents start this command themselves
     #[command(hide = true)]
     HoldFault,

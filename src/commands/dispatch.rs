@@ -78,6 +78,13 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Watchdog { dir } => {
             kontiki_node::pod::watchdog::run(&dir, &SystemEnv::new(), terminated()).await?
         }
+        Command::Standby {
+            agent_pid,
+            settings,
+        } => {
+            let env = std::sync::Arc::new(SystemEnv::new());
+            Box::pin(kontiki_node::standby::run(agent_pid, &settings, env)).await?
+        }
         Command::HoldFault => kontiki_node::faults::holder::run(terminated()).await?,
         Command::Image(args) => import::run(args).await?,
         Command::Snapshot(args) => snapshot::run(*args).await?,

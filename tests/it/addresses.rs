@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::chaos::shell;
 use crate::containers::CriCluster;
-use crate::networks::{on_node, start};
+use crate::networks::{before_the_resync, on_node, start};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -30,7 +30,7 @@ schedule:
 expect: {coverage: {writes: 1, reads: 1, faults: 2}}
 ";
 
-fn wait_until_served(address: IpAddr) {
+pub(crate) fn wait_until_served(address: IpAddr) {
     until_ok(&format!("{address} answers"), || {
         let mut stream = TcpStream::connect_timeout(&(address, 80).into(), CONNECT_TIMEOUT)?;
         stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
@@ -61,14 +61,11 @@ fn assert_link_without_carrier_is_not_offered(cluster: &CriCluster) {
         done; ip link set b7 up
         until ip link show a7 | grep -q 'state UP'; do sleep 0.1; done";
     on_node(cluster, 0, links).expect_ok();
-    // The agent lists its subnets again when its annotation changes.
-    cluster.kubectl("annotate node node-1 kontiki.dev/subnets-");
-    cluster.wait_for_output("get node node-1 -o yaml", "10.77.0.0/24");
-    assert!(
-        !cluster
-            .kubectl("get node node-1 -o yaml")
-            .contains("10.78.0.0/24")
-    );
+    let has_subnet = |subnet| cluster.kubectl("get node node-1 -o yaml").contains(subnet);
+    before_the_resync("the subnet is offered", || has_subnet("10.77.0.0/24"));
+    assert!(!has_subnet("10.78.0.0/24"));
+    on_node(cluster, 0, "ip link set b7 down").expect_ok();
+    before_the_resync("the subnet is withdrawn", || !has_subnet("10.77.0.0/24"));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! only once.
 
 mod addresses;
+mod agent_outages;
 mod aggregated_gc;
 mod autoscaling;
 mod bench_cluster;

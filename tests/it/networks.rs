@@ -93,6 +93,15 @@ pub(crate) fn on_node(cluster: &CriCluster, index: usize, command: &str) -> Outp
     run(Command::new("nsenter").args(args), TIMEOUT)
 }
 
+/// Waits for something that the agent's periodic resyncs, every 30 and 60 seconds, would do too.
+pub(crate) fn before_the_resync(description: &str, mut condition: impl FnMut() -> bool) {
+    let start = tokio::time::Instant::now();
+    eventually(description, || {
+        assert!(start.elapsed().as_secs() < 20, "too late: {description}");
+        condition()
+    });
+}
+
 fn wait_for_status(cluster: &CriCluster, expected: &[&str]) {
     eventually(&format!("status: {expected:?}"), || {
         let status = cluster.0.kontiki(&["status"]).stdout;
@@ -166,15 +175,42 @@ fn dual_stack_cluster_over_vxlan_restores_its_rules() {
         "nft flush ruleset; echo 0 > /proc/sys/net/ipv4/ip_forward",
     )
     .expect_ok();
-    let flushed_at = tokio::time::Instant::now();
-    eventually("the rules and forwarding are restored", || {
-        // The periodic resyncs, every 30 and 60 seconds, would restore them too.
-        assert!(flushed_at.elapsed().as_secs() < 20, "{}", tables());
+    before_the_resync("the rules and forwarding are restored", || {
         tables() == before && on_node(&cluster, 1, "grep 1 /proc/sys/net/ipv4/ip_forward").success
     });
     assert!(!reaches(&cluster, &service_ips[1]));
     cluster.kubectl("delete networkpolicy deny");
     wait_until_reachable(&cluster, "web", true);
+}
+
+/// Moves the node's address and default route from `eth0` to a new bridge, as netplan can.
+const MOVE_TO_BRIDGE: &str = "
+    set -- $(ip -4 -brief address show eth0) $(ip route show default)
+    ip link add br0 up type bridge; ip address flush eth0; ip link set eth0 master br0
+    ip address add $3 dev br0; ip route add default via $6";
+
+#[test]
+fn agent_repairs_the_pod_network_when_the_host_changes() {
+    let Some(cluster) = start("--cni vxlan") else {
+        return;
+    };
+    wait_until_reachable(&cluster, "web", true);
+    for change in [
+        "ip route flush proto 76",
+        "ip link delete kontiki-vxlan",
+        "ip link set kontiki-vxlan down",
+        "ip address flush kontiki-vxlan",
+        "ip address delete 169.254.20.53/32 dev lo",
+        MOVE_TO_BRIDGE,
+    ] {
+        on_node(&cluster, 0, change).expect_ok();
+        before_the_resync(change, || reaches(&cluster, "web"));
+    }
+    on_node(&cluster, 0, "ip link set br0 mtu 1400").expect_ok();
+    before_the_resync("new pods get a smaller MTU", || {
+        let node = cluster.kubectl("get node node-1 -o yaml");
+        node.contains(r#""mtu":1350"#)
+    });
 }
 
 #[test]

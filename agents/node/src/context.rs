@@ -23,6 +23,7 @@ use crate::host::resolv_conf::ResolvConfFile;
 use crate::images::node_credentials::NodeCredentials;
 use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
+use crate::load_balancer::HeldAddresses;
 use crate::network::NetworkProblems;
 use crate::pod_spec::resources::PodLimits;
 use crate::proxy::{PolicyEnforcer, RuleSyncErrors};
@@ -82,6 +83,7 @@ pub struct NodeContext {
     pub(crate) rule_errors: RuleSyncErrors,
     pub(crate) policy_enforcer: Arc<PolicyEnforcer>,
     pub(crate) network_problems: Arc<NetworkProblems>,
+    pub(crate) held_addresses: watch::Sender<HeldAddresses>,
     /// Devices that the node's device plugins advertise.
     pub(crate) devices: Arc<DeviceInventory>,
     /// Records which pods may use the images on the node.

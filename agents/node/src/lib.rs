@@ -29,6 +29,7 @@
 //! - `proxy`: nftables rules for Services and NetworkPolicies
 //! - `load_balancer`: holds and announces the addresses of LoadBalancer Services
 //! - `dns`: cluster DNS for the node's pods
+//! - [`standby`]: the process that serves DNS and keeps those addresses while the agent cannot
 //!
 //! Foundations:
 //! - [`api`]: the node feed, cached API objects, reflectors and events
@@ -59,6 +60,7 @@ mod proxy;
 pub mod runtime;
 pub mod server;
 pub mod session;
+pub mod standby;
 #[cfg(test)]
 mod testing;
 pub mod time;
@@ -74,4 +76,5 @@ pub use dns::listen_address as dns_listen_address;
 pub use images::credential_provider::CredentialProviderConfig;
 pub use images::provider_token::TokenAttributes;
 pub use images::registries::Registries;
-pub use session::node_status::{PACKET_RULES_REFUSED, POD_NETWORK_PROBLEM, TUNNEL_OPEN};
+pub use kontiki_model::network_conditions::{PACKET_RULES_REFUSED, POD_NETWORK_PROBLEM};
+pub use session::node_status::TUNNEL_OPEN;

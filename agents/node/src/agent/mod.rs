@@ -22,7 +22,9 @@ use kontiki_base::env::Task;
 
 use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
-use crate::context::SessionState;
+use crate::context::{NodeContext, SessionState};
+use crate::host::systemd;
+use crate::load_balancer::wait_for_handover;
 
 /// Entry point of the node agent.
 #[derive(Debug)]
@@ -95,6 +97,8 @@ impl NodeAgent {
                 session,
                 mut session_state,
                 other_tasks,
+                ctx,
+                open_queries,
             } = start::start(config.clone(), Arc::clone(&feed)).await?;
             let is_refused = |state: &SessionState| *state == SessionState::Refused;
             let mut is_shut_down = tokio::select! {
@@ -102,9 +106,12 @@ impl NodeAgent {
                 () = sync_loop.run(&mut inputs, &mut shutdown) => true,
                 true = async { session_state.wait_for(is_refused).await.is_ok() } => false,
             };
+            if is_shut_down {
+                hand_over_if_host_stops(&ctx).await;
+            }
             // A refused agent must not renew leases, or write the objects of the node.
             other_tasks.iter().for_each(Task::abort);
-            drop(sync_loop);
+            drop((sync_loop, ctx));
             if !is_shut_down {
                 is_shut_down = tokio::select! {
                     biased;
@@ -115,8 +122,20 @@ impl NodeAgent {
             }
             session.abort();
             if is_shut_down {
+                open_queries.drain(config.env.as_ref()).await;
                 return Ok(());
             }
         }
+    }
+}
+
+/// Moves the node's load balancer addresses to other nodes if the agent stops with its host. If only
+/// the agent stops, they stay: its standby keeps them.
+async fn hand_over_if_host_stops(ctx: &NodeContext) {
+    let has_addresses = !ctx.held_addresses.borrow().is_empty();
+    if has_addresses && systemd::is_stopping(ctx.env.as_ref()).await {
+        tracing::info!("the host is shutting down; handing over the load balancer addresses");
+        ctx.is_shutting_down.send_replace(true);
+        wait_for_handover(&ctx.held_addresses, ctx.env.as_ref()).await;
     }
 }

@@ -7,11 +7,11 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 
 use crate::config::NodeConfig;
 use crate::runtime::{PodRuntime, RuntimeError, label, wire};
-use crate::volumes;
+use crate::{dns, volumes};
 
 /// The check is repeated, because a pod may still have been starting.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,5 +45,6 @@ pub(crate) async fn keep_pods_stopped(config: &NodeConfig) -> Infallible {
             config.env.sleep(CHECK_INTERVAL).await;
         }
     };
-    join(stop, unmount).await.0
+    // The standby must not keep addresses that the other machine holds.
+    join3(stop, unmount, dns::withdraw(config)).await.0
 }

@@ -52,6 +52,8 @@ pub(crate) struct Started {
     pub(crate) session: Task,
     pub(crate) session_state: watch::Receiver<SessionState>,
     pub(crate) other_tasks: Vec<Task>,
+    pub(crate) ctx: Arc<NodeContext>,
+    pub(crate) open_queries: dns::OpenQueries,
 }
 
 /// Builds all components and spawns their tasks.
@@ -123,16 +125,7 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
         state: ctx.session_state.clone(),
     };
     let session = env.spawn("node session", Box::pin(run_session(session)));
-    if let (Some(address), Some(dns_metrics)) = (config.cluster_dns, &ctx.dns_metrics) {
-        tasks.extend(dns::start(
-            &config,
-            address,
-            Arc::clone(&feed),
-            dns_metrics,
-            &ctx.network_problems,
-            ctx.faults.dns(),
-        ));
-    }
+    let open_queries = start_dns(&config, &ctx, &feed, &mut tasks).await;
     if ctx.runtime.needs_volumes() {
         let report_changes = mounted_objects::run(Arc::clone(&feed), inputs.clone());
         tasks.push(env.spawn("mounted objects", Box::pin(report_changes)));
@@ -152,7 +145,12 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
             ctx.policy_enforcer.own_cidrs.clone(),
         )),
     ));
-    let addresses = crate::load_balancer::run(config.clone(), client.clone(), Arc::clone(&feed));
+    let addresses = crate::load_balancer::run(
+        config.clone(),
+        client.clone(),
+        Arc::clone(&feed),
+        ctx.held_addresses.clone(),
+    );
     tasks.push(env.spawn("load balancer addresses", Box::pin(addresses)));
     tasks.push(env.spawn(
         "node services",
@@ -176,10 +174,34 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
     Ok(Started {
         session,
         session_state: ctx.session_state.subscribe(),
+        ctx: Arc::clone(&ctx),
+        open_queries,
         sync_loop: SyncLoop::new(ctx, inputs, outbox, pod_cidr, static_pods, pod_registry),
         inputs: rx,
         other_tasks: tasks,
     })
+}
+
+async fn start_dns(
+    config: &NodeConfig,
+    ctx: &NodeContext,
+    feed: &Arc<FeedCache>,
+    tasks: &mut Vec<Task>,
+) -> dns::OpenQueries {
+    let (Some(address), Some(metrics)) = (config.cluster_dns, &ctx.dns_metrics) else {
+        dns::withdraw(config).await;
+        return dns::OpenQueries::default();
+    };
+    let (dns_tasks, open_queries) = dns::start(
+        config,
+        address,
+        Arc::clone(feed),
+        metrics,
+        &ctx.network_problems,
+        ctx.faults.dns(),
+    );
+    tasks.extend(dns_tasks);
+    open_queries
 }
 
 /// Serves the kubelet API on the listener and, behind NAT, through tunnels.
@@ -355,6 +377,7 @@ fn build_context(
         rule_errors: watch::Sender::default(),
         policy_enforcer: Arc::new(proxy::PolicyEnforcer::new(config)),
         network_problems: Arc::default(),
+        held_addresses: watch::Sender::default(),
         devices: Arc::default(),
         pull_records: PullRecords::new(
             (!config.runtime.is_simulated()).then_some(&config.data_dir),
@@ -454,6 +477,7 @@ async fn update_node_status(
             _ = pressure.changed() => {}
             _ = is_shutting_down.changed() => {}
             _ = tunnel_state.changed() => {}
+            () = ctx.network_problems.probe_changed.notified() => {}
         }
     }
 }

@@ -15,6 +15,7 @@ use kontiki_base::env::Env;
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 use kontiki_model::proxy::syntax::Syntax;
 use kontiki_model::proxy::{ServiceAddr, syntax};
+use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
 use crate::host::command::{iptables, run, run_if_installed};
@@ -25,6 +26,7 @@ use crate::host::netlink::{LOOPBACK, Netlink};
 const TABLE: &str = "kontiki-dns";
 /// The port on which the DNS server listens.
 pub const LISTEN_PORT: u16 = 10_053;
+const LISTEN_BACKLOG: i32 = 1_024;
 
 /// Returns the address on which the DNS server listens.
 pub fn listen_address(family: IpFamily) -> SocketAddr {
@@ -45,8 +47,17 @@ pub(super) fn canary(family: IpFamily) -> Canary {
     }
 }
 
+/// Returns the chain that keeps one standby process alive. It disappears when another agent of any
+/// release replaces the table, and when the agent is uninstalled.
+pub(super) fn standby_canary(family: IpFamily, chain: &'static str) -> Canary {
+    Canary {
+        chain,
+        ..canary(family)
+    }
+}
+
 /// The chains run before those of Service proxies and host ports, whose priority is -100.
-fn redirect_ruleset(dns_ip: IpAddr, target: SocketAddr) -> String {
+fn redirect_ruleset(dns_ip: IpAddr, target: SocketAddr, standby_chain: &str) -> String {
     let family = IpFamily::of(dns_ip);
     let ip = Syntax::of(family).ip;
     let mut chains = ["prerouting", "output"]
@@ -64,7 +75,18 @@ fn redirect_ruleset(dns_ip: IpAddr, target: SocketAddr) -> String {
         chains.push_str(&port_rewrite_chains(target));
     }
     let delete = syntax::delete_table(family, TABLE);
-    format!("{delete}table {ip} {TABLE} {{\n{chains}}}\n")
+    format!("{delete}table {ip} {TABLE} {{\n{chains}  chain {standby_chain} {{ return; }}\n}}\n")
+}
+
+/// Stops redirecting queries, which also makes a standby exit.
+pub(super) async fn remove_redirection() -> anyhow::Result<()> {
+    for family in IpFamily::ALL {
+        // This fails if the kernel has no nftables, and then there is nothing to remove.
+        if canary(family).is_in_place().await.unwrap_or(false) {
+            run("nft", &["-f", "-"], &syntax::delete_table(family, TABLE)).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The input hook has no DNAT, so these chains rewrite every packet: queries after conntrack and
@@ -92,7 +114,7 @@ fn port_rewrite_chains(target: SocketAddr) -> String {
 /// do not let a user namespace rewrite packets.
 pub(super) async fn supported_filtered_port(dns_ip: IpAddr, wanted: u16) -> u16 {
     let target = SocketAddr::new(listen_address(IpFamily::of(dns_ip)).ip(), wanted);
-    let ruleset = redirect_ruleset(dns_ip, target);
+    let ruleset = redirect_ruleset(dns_ip, target, "standby");
     if wanted != LISTEN_PORT
         && let Err(error) = run("nft", &["--check", "-f", "-"], &ruleset).await
     {
@@ -107,7 +129,11 @@ pub(super) async fn supported_filtered_port(dns_ip: IpAddr, wanted: u16) -> u16 
 
 /// Adds both addresses to the loopback interface, redirects queries, and lets them through the
 /// iptables `INPUT` chain. Packet filters see them with the port `filtered_port`. Idempotent.
-pub(super) async fn assign(dns_ip: IpAddr, filtered_port: u16) -> anyhow::Result<()> {
+pub(super) async fn assign(
+    dns_ip: IpAddr,
+    filtered_port: u16,
+    standby_chain: &str,
+) -> anyhow::Result<()> {
     let target = SocketAddr::new(listen_address(IpFamily::of(dns_ip)).ip(), filtered_port);
     // With the cluster DNS address on the node, its own processes need no route to reach it.
     for ip in [dns_ip, target.ip()] {
@@ -123,7 +149,8 @@ pub(super) async fn assign(dns_ip: IpAddr, filtered_port: u16) -> anyhow::Result
         ..canary(family)
     };
     let was_rewritten = rewrite.is_in_place().await.unwrap_or(false);
-    run("nft", &["-f", "-"], &redirect_ruleset(dns_ip, target)).await?;
+    let ruleset = redirect_ruleset(dns_ip, target, standby_chain);
+    run("nft", &["-f", "-"], &ruleset).await?;
     if !was_redirected || was_rewritten != (filtered_port != LISTEN_PORT) {
         // A flow that began without the rule is never translated, as long as its client retries.
         let is_stale = |to: &ServiceAddr, endpoint| {
@@ -175,19 +202,33 @@ fn has_deny_rule(rules: &str) -> bool {
     })
 }
 
-/// Binds a UDP socket and a TCP listener to the same address and port.
-pub(super) async fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
-    let tcp = TcpListener::bind(address).await?;
-    Ok((UdpSocket::bind(tcp.local_addr()?).await?, tcp))
+/// Binds a UDP socket and a TCP listener to the same address and port. The address need not exist
+/// yet, and the standby of the previous agent may still serve it.
+pub(super) fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
+    let open = |kind: Type| {
+        let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
+        socket.set_reuse_port(true)?;
+        socket.set_reuse_address(kind == Type::STREAM)?;
+        match address {
+            SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
+            SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
+        }
+        socket.bind(&address.into()).map(|()| socket)
+    };
+    let udp = UdpSocket::from_std(open(Type::DGRAM)?.into())?;
+    let tcp = open(Type::STREAM)?;
+    tcp.listen(LISTEN_BACKLOG)?;
+    Ok((udp, TcpListener::from_std(tcp.into())?))
 }
 
 /// Binds both protocols to a free loopback port. A port that is free for TCP can be in use for UDP.
 #[cfg(test)]
 pub(super) async fn bind_free_port() -> (UdpSocket, TcpListener) {
     loop {
-        match bind((Ipv4Addr::LOCALHOST, 0).into()).await {
+        let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        match UdpSocket::bind(tcp.local_addr().unwrap()).await {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
-            sockets => return sockets.unwrap(),
+            udp => return (udp.unwrap(), tcp),
         }
     }
 }
@@ -210,20 +251,17 @@ mod tests {
         }
         let address = listen_address(IpFamily::V4);
         let dns_ip = IpAddr::from([10, 96, 0, 10]);
-        assert_eq!(
-            bind(address).await.unwrap_err().kind(),
-            io::ErrorKind::AddrNotAvailable
-        );
+        let other_program = UdpSocket::bind(("0.0.0.0", LISTEN_PORT)).await.unwrap();
+        assert_eq!(bind(address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        drop(other_program);
+        let previous_agent = bind(address).unwrap();
+        let sockets = bind(address).unwrap();
+        drop(previous_agent);
         for _ in 0..2 {
-            assign(dns_ip, LISTEN_PORT).await.unwrap();
+            assign(dns_ip, LISTEN_PORT, "standby").await.unwrap();
         }
-        let sockets = bind(address).await.unwrap();
-        assert_eq!(
-            bind(address).await.unwrap_err().kind(),
-            io::ErrorKind::AddrInUse
-        );
         // Another program can still have port 53, and does not get the queries of pods.
-        let _dnsmasq = bind(([0, 0, 0, 0], 53).into()).await.unwrap();
+        let _dnsmasq = bind(([0, 0, 0, 0], 53).into()).unwrap();
         let client = UdpSocket::bind("0.0.0.0:0").await.unwrap();
         client.send_to(b"query", (dns_ip, 53)).await.unwrap();
         assert_eq!(sockets.0.recv(&mut [0; 16]).await.unwrap(), 5);
@@ -233,7 +271,7 @@ mod tests {
         run("nft", &["-f", "-"], &flush).await.unwrap();
         let client = UdpSocket::bind("0.0.0.0:0").await.unwrap();
         client.send_to(b"lost", (dns_ip, 53)).await.unwrap();
-        assign(dns_ip, LISTEN_PORT).await.unwrap();
+        assign(dns_ip, LISTEN_PORT, "standby").await.unwrap();
         client.send_to(b"retry", (dns_ip, 53)).await.unwrap();
         let mut buffer = [0; 16];
         let received = tokio::time::timeout(Duration::from_secs(10), sockets.0.recv(&mut buffer));
@@ -251,7 +289,7 @@ mod tests {
             .await
             .unwrap();
         for _ in 0..2 {
-            assign(dns_ip, LISTEN_PORT).await.unwrap();
+            assign(dns_ip, LISTEN_PORT, "standby").await.unwrap();
             let rules = run("iptables", &["-w", "-S", "INPUT"], "").await.unwrap();
             let rules: Vec<&str> = rules
                 .lines()
@@ -282,9 +320,9 @@ mod tests {
         for dns_ip in ["10.96.0.10", "fd00::a"].map(|ip| ip.parse::<IpAddr>().unwrap()) {
             let family = IpFamily::of(dns_ip);
             let port = supported_filtered_port(dns_ip, DNS_PORT).await;
-            assign(dns_ip, port).await.unwrap();
-            let (udp, _tcp) = bind(listen_address(family)).await.unwrap();
-            let _dnsmasq = bind((family.unspecified(), 53).into()).await.unwrap();
+            assign(dns_ip, port, "standby").await.unwrap();
+            let (udp, _tcp) = bind(listen_address(family)).unwrap();
+            let _dnsmasq = bind((family.unspecified(), 53).into()).unwrap();
             let exchange = async {
                 let client = UdpSocket::bind((family.unspecified(), 0)).await?;
                 client.connect((dns_ip, 53)).await?;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -24,6 +24,25 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum number of TCP connections from one address, so that one pod cannot hold all
 /// [`limits::MAX_DNS_CONNECTIONS`].
 pub(super) const MAX_CONNECTIONS_PER_CLIENT: usize = 64;
+
+/// Longer than an upstream server usually needs.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The forwarded queries and the connections that are still served after the listeners have
+/// stopped. The task of each holds the handler.
+#[derive(Default)]
+pub(crate) struct OpenQueries(pub(super) Weak<QueryHandler>);
+
+impl OpenQueries {
+    /// Waits briefly for the responses, which would be lost with this process.
+    pub(crate) async fn drain(&self, env: &dyn Env) {
+        let deadline = env.now_mono().plus(DRAIN_TIMEOUT);
+        while self.0.strong_count() > 0 && env.now_mono() < deadline {
+            env.sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+}
 
 /// Serves UDP queries. Never returns.
 ///
@@ -62,7 +81,7 @@ pub(super) async fn serve_udp(
 
 /// Accepts and serves TCP connections. Never returns.
 pub(super) async fn serve_tcp(
-    listener: TcpListener,
+    listener: &TcpListener,
     handler: &Arc<QueryHandler>,
     env: &Arc<dyn Env>,
 ) {

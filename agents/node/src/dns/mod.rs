@@ -2,9 +2,9 @@
 //! at the cluster-wide DNS address.
 //!
 //! Cluster names are answered from a local cache of Services and EndpointSlices, so DNS keeps
-//! working while no API server is up. The cache is saved to disk for an agent that restarts during
-//! such an outage. All other queries are forwarded to the node's own nameservers, and their
-//! responses are cached.
+//! working while no API server is up. The cache is saved to disk for the next agent, and for the
+//! standby process, which answers while the agent does not. All other queries are forwarded to the
+//! node's own nameservers, and their responses are cached.
 //!
 //! [`kontiki_model::dns`] decides which records a name has.
 //!
@@ -12,6 +12,7 @@
 //! - `handler`, `wire`: answer one request, and encode the response
 //! - `service_cache`, `snapshot`: the cache of Services, and its copy on disk
 //! - `forward`, `upstream`, `cache`: queries for external names
+//! - `settings`, `standby`: what the agent shares with its standby
 //! - `metrics`: query counters
 
 mod address;
@@ -21,48 +22,40 @@ mod handler;
 mod listen;
 mod metrics;
 mod service_cache;
+mod settings;
 mod snapshot;
+pub(crate) mod standby;
 #[cfg(test)]
 mod tests;
 mod upstream;
 mod wire;
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use address::{LISTEN_PORT, listen_address};
-use forward::Forwarder;
 use handler::QueryHandler;
-use kontiki_base::env::{Env, Task};
+use kontiki_base::env::Task;
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::cluster_network::Backend;
-use kontiki_model::dns::Zones;
+pub(crate) use listen::OpenQueries;
 pub(super) use metrics::DnsMetrics;
-use service_cache::ServiceCache;
+use settings::Settings;
 
 use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
 use crate::faults::DnsFaults;
-use crate::host::blocking;
+use crate::host::changes::{Change, HostChanges};
 use crate::host::netfilter::wait_for_flush;
-use crate::host::resolv_conf::HostResolvConf;
+use crate::host::netlink::LOOPBACK;
 use crate::network::{NetworkProblems, Source};
 
-/// Delay before retrying after the DNS address could not be bound.
+/// Delay before retrying after the DNS address could not be bound or assigned.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How often the DNS address is assigned again and `resolv.conf` is reloaded. Reconfiguring the
-/// host's network can flush the address and change the nameservers.
+/// How often `resolv.conf` is reloaded, and the DNS address is assigned again in case a change was
+/// missed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-
-/// How the DNS server is connected to its node.
-struct HostSettings {
-    dns_ip: IpAddr,
-    /// The destination port of queries, as the node's packet filters see it.
-    filtered_port: u16,
-    resolv_conf: Option<PathBuf>,
-}
 
 /// Serves DNS on `address` until the returned tasks are aborted. Services are indexed in a separate
 /// task, so that updates cannot delay queries.
@@ -73,117 +66,118 @@ pub(super) fn start(
     metrics: &Arc<DnsMetrics>,
     problems: &Arc<NetworkProblems>,
     faults: Arc<DnsFaults>,
-) -> Vec<Task> {
+) -> (Vec<Task>, OpenQueries) {
+    let settings = Settings::new(config, address);
+    let (service_cache, handler) = settings.build(&config.env, metrics, faults);
+    let open_queries = OpenQueries(Arc::downgrade(&handler));
+    let server = Server {
+        config: config.clone(),
+        settings,
+        handler,
+        problems: Arc::clone(problems),
+    };
+    let restored_cache = Arc::clone(&service_cache);
+    let serve = async move {
+        snapshot::restore(&restored_cache, &server.config.data_dir).await;
+        server.run().await;
+    };
     let env = Arc::clone(&config.env);
-    let service_cache = Arc::new(ServiceCache::new(Zones::from(&config.network.cluster)));
-    let forwarder = Forwarder::new(Arc::clone(&env), Arc::clone(metrics))
-        .with_stub_domains(&config.network.stub_domains);
-    let handler = Arc::new(QueryHandler::new(
-        Arc::clone(&service_cache),
-        forwarder,
-        Arc::clone(&env),
-        Arc::clone(metrics),
-        faults,
-    ));
-    let sync_env = Arc::clone(&env);
-    let snapshot_path = config.data_dir.join("names.json");
+    let data_dir = config.data_dir.clone();
     let sync_services = async move {
         tokio::join!(
             service_cache.run(&feed),
-            snapshot::run(&service_cache, &snapshot_path, &sync_env)
+            snapshot::save_changes(&service_cache, &data_dir, &env)
         );
     };
-    let host = HostSettings {
-        dns_ip: address,
-        filtered_port: match config.network.effective_backend() {
-            Backend::None => upstream::DNS_PORT,
-            _ => LISTEN_PORT,
-        },
-        resolv_conf: config.network.resolv_conf.clone(),
-    };
-    vec![
-        env.spawn(
-            "DNS server",
-            Box::pin(serve(host, handler, Arc::clone(problems), Arc::clone(&env))),
-        ),
-        env.spawn("DNS service cache", Box::pin(sync_services)),
-    ]
+    let tasks = vec![
+        config.env.spawn("DNS server", Box::pin(serve)),
+        config
+            .env
+            .spawn("DNS service cache", Box::pin(sync_services)),
+    ];
+    (tasks, open_queries)
 }
 
-async fn reload_upstreams(handler: &QueryHandler, host: &HostSettings) {
-    let path = host.resolv_conf.clone();
-    let own_ip = host.dns_ip;
-    let servers = blocking::run(move || {
-        HostResolvConf::read(path.as_deref()).map(|conf| upstream::usable_servers(&conf, own_ip))
-    });
-    match servers.await {
-        Ok(servers) => handler.forwarder.set_servers(servers),
-        Err(error) => {
-            tracing::warn!(
-                %error,
-                "cannot read resolv.conf; cluster DNS keeps its upstream servers"
-            )
-        }
+/// Undoes what an earlier run has left to serve DNS: its rules and its standby.
+pub(super) async fn withdraw(config: &NodeConfig) {
+    if config.has_own_network()
+        && let Err(error) = address::remove_redirection().await
+    {
+        tracing::warn!("cannot remove the nftables rules for cluster DNS: {error:#}");
     }
 }
 
-async fn serve(
-    mut host: HostSettings,
+struct Server {
+    config: NodeConfig,
+    settings: Settings,
     handler: Arc<QueryHandler>,
     problems: Arc<NetworkProblems>,
-    env: Arc<dyn Env>,
-) {
-    let dns_ip = host.dns_ip;
-    host.filtered_port = address::supported_filtered_port(dns_ip, host.filtered_port).await;
-    let address = listen_address(IpFamily::of(dns_ip));
-    loop {
-        let is_assigned = resync(&host, &handler).await;
-        // Try to bind even if a step has failed: the address may exist.
-        match address::bind(address).await {
-            Ok((udp, tcp)) => {
-                problems.set(Source::Dns, None);
-                tracing::info!(address = %dns_ip, "serving cluster DNS");
-                tokio::join!(
-                    listen::serve_udp(Arc::new(udp), &handler, &env),
-                    listen::serve_tcp(tcp, &handler, &env),
-                    keep_in_sync(&host, is_assigned, &handler, &problems, env.as_ref())
-                );
+}
+
+impl Server {
+    /// Never returns. It serves before it replaces the rules, which retires the previous standby.
+    async fn run(&self) {
+        let env = &self.config.env;
+        let address = listen_address(IpFamily::of(self.settings.dns_ip));
+        self.settings.reload_upstreams(&self.handler).await;
+        let (udp, tcp) = loop {
+            match address::bind(address) {
+                Ok((udp, tcp)) => break (Arc::new(udp), tcp),
+                Err(error) => {
+                    let problem =
+                        format!("cluster DNS is unavailable: cannot bind {address}: {error}");
+                    self.problems.set(Source::Dns, Some(problem));
+                }
             }
-            Err(error) => {
-                let problem = format!("cluster DNS is unavailable: cannot bind {address}: {error}");
-                problems.set(Source::Dns, Some(problem));
+            env.sleep(RETRY_DELAY).await;
+        };
+        self.problems.set(Source::Dns, None);
+        tracing::info!(address = %self.settings.dns_ip, "serving cluster DNS");
+        let supervise_standby = async {
+            // On loopback, nothing would ever retire it.
+            if self.config.has_own_network() {
+                match standby::supervise(&self.settings, &udp, &tcp, env.as_ref()).await {}
             }
-        }
-        env.sleep(RETRY_DELAY).await;
+        };
+        tokio::join!(
+            listen::serve_udp(Arc::clone(&udp), &self.handler, env),
+            listen::serve_tcp(&tcp, &self.handler, env),
+            supervise_standby,
+            self.keep_assigned()
+        );
     }
-}
 
-/// Reloads the upstream servers and assigns the DNS address. Returns whether it is assigned.
-async fn resync(host: &HostSettings, handler: &QueryHandler) -> bool {
-    reload_upstreams(handler, host).await;
-    let assigned = address::assign(host.dns_ip, host.filtered_port).await;
-    assigned
-        .inspect_err(|error| tracing::warn!("cannot set up the cluster DNS address: {error:#}"))
-        .is_ok()
-}
-
-/// Never returns.
-async fn keep_in_sync(
-    host: &HostSettings,
-    mut is_assigned: bool,
-    handler: &QueryHandler,
-    problems: &NetworkProblems,
-    env: &dyn Env,
-) {
-    let family = IpFamily::of(host.dns_ip);
-    let canary = [address::canary(family)];
-    loop {
-        tokio::select! {
-            () = env.sleep(if is_assigned { RESYNC_INTERVAL } else { RETRY_DELAY }) => {}
-            () = wait_for_flush(env, &canary), if is_assigned => {}
-            () = address::wait_until_closed(env, family), if is_assigned => {}
+    /// Never returns.
+    async fn keep_assigned(&self) {
+        let env = self.config.env.as_ref();
+        let dns_ip = self.settings.dns_ip;
+        let family = IpFamily::of(dns_ip);
+        let canary = [address::canary(family)];
+        // The destination port of queries, as the node's packet filters see it.
+        let filtered_port = match self.config.network.effective_backend() {
+            Backend::None => address::supported_filtered_port(dns_ip, upstream::DNS_PORT).await,
+            _ => LISTEN_PORT,
+        };
+        let mut host = HostChanges::subscribe(
+            &self.config.env,
+            |change| matches!(change, Change::AddressRemoved(address) if address.device == LOOPBACK),
+        );
+        loop {
+            let is_assigned = address::assign(dns_ip, filtered_port, &self.settings.standby_chain)
+                .await
+                .inspect_err(|error| {
+                    tracing::warn!("cannot set up the cluster DNS address: {error:#}")
+                })
+                .is_ok();
+            tokio::select! {
+                () = env.sleep(if is_assigned { RESYNC_INTERVAL } else { RETRY_DELAY }) => {}
+                () = host.changed() => {}
+                () = wait_for_flush(env, &canary), if is_assigned => {}
+                () = address::wait_until_closed(env, family), if is_assigned => {}
+            }
+            self.settings.reload_upstreams(&self.handler).await;
+            self.problems
+                .set(Source::Dns, self.handler.forwarder.problem());
         }
-        is_assigned = resync(host, handler).await;
-        problems.set(Source::Dns, handler.forwarder.problem());
     }
 }

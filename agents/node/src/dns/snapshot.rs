@@ -1,6 +1,7 @@
-//! Saves the DNS Service cache to disk. Pods keep running while the servers are down, and the agent
-//! may restart during such an outage.
+//! Saves the DNS Service cache to disk. The standby answers from that copy, and so does a new agent
+//! until a server has sent it the Services.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,29 +11,45 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::service_cache::ServiceCache;
 
-/// How long to wait before using the snapshot. A running API server has sent its lists by then.
-const RESTORE_DELAY: Duration = Duration::from_secs(5);
-/// How often the cache is saved, if it has changed.
-const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+const FILE: &str = "names.json";
+/// How often the cache is checked for changes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A large cache is saved less often, to stay near this rate.
+const BYTES_PER_SECOND: usize = 32 << 10;
+const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Restores the cache if no API server has responded, then saves it periodically. Never returns.
-pub(super) async fn run(service_cache: &ServiceCache, file: &Path, env: &Arc<dyn Env>) {
-    env.sleep(RESTORE_DELAY).await;
-    if let Ok(snapshot) = tokio::fs::read(file).await
-        && service_cache.restore(&snapshot)
-    {
-        tracing::warn!(
-            "no API server is reachable; serving cluster DNS from the saved snapshot, which may \
-             be stale"
-        );
-    }
-    loop {
-        env.sleep(SAVE_INTERVAL).await;
-        if let Some(bytes) = service_cache.take_snapshot()
-            && let Err(error) = write_atomically(file, &bytes).await
-        {
-            tracing::warn!(file = %file.display(), %error, "cannot save the cluster DNS snapshot");
+/// Fills a cache that has not synced yet. Returns whether it did.
+pub(super) async fn restore(service_cache: &ServiceCache, data_dir: &Path) -> bool {
+    let file = data_dir.join(FILE);
+    match tokio::fs::read(&file).await {
+        Ok(snapshot) => service_cache.restore(&snapshot),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        Err(error) => {
+            tracing::warn!(file = %file.display(), %error, "cannot read the cluster DNS snapshot");
+            false
         }
+    }
+}
+
+/// Saves the cache soon after each change. Never returns.
+pub(super) async fn save_changes(
+    service_cache: &ServiceCache,
+    data_dir: &Path,
+    env: &Arc<dyn Env>,
+) {
+    let file = data_dir.join(FILE);
+    let mut unsaved = None;
+    loop {
+        let mut delay = CHECK_INTERVAL;
+        if let Some(bytes) = service_cache.take_snapshot().or(unsaved.take()) {
+            delay += Duration::from_secs((bytes.len() / BYTES_PER_SECOND) as u64);
+            if let Err(error) = write_atomically(&file, &bytes).await {
+                tracing::warn!(file = %file.display(), %error, "cannot save the cluster DNS snapshot");
+                unsaved = Some(bytes);
+                delay = MAX_SAVE_INTERVAL;
+            }
+        }
+        env.sleep(delay.min(MAX_SAVE_INTERVAL)).await;
     }
 }
 

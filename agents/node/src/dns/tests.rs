@@ -64,7 +64,7 @@ impl Fixture {
         tokio::spawn(async move {
             tokio::join!(
                 listen::serve_udp(Arc::new(udp), &task_handler, &env),
-                listen::serve_tcp(tcp, &task_handler, &env)
+                listen::serve_tcp(&tcp, &task_handler, &env)
             )
         });
         Self {

@@ -11,7 +11,7 @@ use kontiki_model::proxy::cidr::is_special;
 use tokio::time::{Instant, timeout_at};
 
 use super::announce::{Announcer, Claim};
-use super::netlink::{LOOPBACK, Netlink, Route};
+use super::netlink::{Address, LOOPBACK, Netlink, Route};
 
 /// How long after its lifetime the kernel may still have an address. It checks lifetimes at most
 /// once a second, on a coarse timer.
@@ -38,7 +38,7 @@ pub enum FloatingError {
 }
 
 /// Returns the subnets that the host reaches without a router, each with its device.
-pub(crate) async fn subnets(netlink: &Netlink) -> io::Result<BTreeSet<(IpNet, u32)>> {
+async fn subnets(netlink: &Netlink) -> io::Result<BTreeSet<(IpNet, u32)>> {
     let on_link = |route: Route| {
         let subnet = route.destination;
         let is_subnet = (1..subnet.max_prefix_len()).contains(&subnet.prefix_len());
@@ -54,6 +54,36 @@ pub(crate) async fn subnets(netlink: &Netlink) -> io::Result<BTreeSet<(IpNet, u3
         .into_iter()
         .filter_map(on_link)
         .collect())
+}
+
+/// The host's addresses and subnets at one moment.
+pub(crate) struct Layout {
+    addresses: Vec<Address>,
+    pub(crate) subnets: BTreeSet<(IpNet, u32)>,
+}
+
+impl Layout {
+    pub(crate) async fn read(netlink: &Netlink) -> io::Result<Self> {
+        Ok(Self {
+            addresses: netlink.addresses().await?,
+            subnets: subnets(netlink).await?,
+        })
+    }
+
+    /// Returns the device that has `ip` as a fixed address.
+    pub(crate) fn device_with(&self, ip: IpAddr) -> Option<u32> {
+        let mut fixed = self.addresses.iter().filter(|own| !own.is_floating);
+        Some(fixed.find(|own| own.ip == ip)?.device)
+    }
+
+    /// Returns the device whose subnet contains `address`, or else the one that has `fallback`.
+    pub(crate) fn device_for(&self, address: IpAddr, fallback: Option<IpAddr>) -> Option<u32> {
+        let subnets = self.subnets.iter();
+        let containing = subnets.filter(|(subnet, _)| subnet.contains(&address));
+        let device = containing.max_by_key(|(subnet, _)| subnet.prefix_len());
+        let device = device.map(|(_, device)| *device);
+        device.or_else(|| self.device_with(fallback?))
+    }
 }
 
 /// The interface on which the host can hold an address.
@@ -74,16 +104,11 @@ impl Interface {
         address: IpAddr,
         fallback: Option<IpAddr>,
     ) -> Result<Self, FloatingError> {
-        let own = netlink.addresses().await?;
-        let fixed = |ip| own.iter().find(|own| own.ip == ip && !own.is_floating);
-        if fixed(address).is_some() {
+        let layout = Layout::read(netlink).await?;
+        if layout.device_with(address).is_some() {
             return Err(FloatingError::IsLocal);
         }
-        let subnets = subnets(netlink).await?.into_iter();
-        let containing = subnets.filter(|(subnet, _)| subnet.contains(&address));
-        let device = containing.max_by_key(|(subnet, _)| subnet.prefix_len());
-        let device = device.map(|(_, device)| device);
-        let device = device.or_else(|| Some(fixed(fallback?)?.device));
+        let device = layout.device_for(address, fallback);
         Self::open(netlink, device.ok_or(FloatingError::NotOnLink)?).await
     }
 

@@ -1,6 +1,7 @@
 //! Low-level access to the host. Nothing here knows about Kubernetes objects.
 //!
 //! - `blocking`: runs file system calls outside the async workers
+//! - `changes`: notices changes of links, addresses and routes
 //! - `checkpoint`: JSON files that survive a restart of the agent
 //! - `command`: runs `nft` and `iptables`
 //! - `conntrack`: deletes stale flows
@@ -16,11 +17,13 @@
 //! - `permissions`: keeps the host's other users out of those directories
 //! - `plugin_access`: mount propagation and SELinux labels of the root directory
 //! - `socket`: gRPC channels over Unix domain sockets
+//! - `systemd`: whether the host is stopping its services
 //! - `ttl_cache`: a bounded cache whose entries expire
 //! - [`tuning`]: the kernel settings that workloads expect of a node
 
 pub mod announce;
 pub(crate) mod blocking;
+pub(crate) mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod command;
 pub(crate) mod conntrack;
@@ -37,5 +40,6 @@ pub(crate) mod plugin_access;
 pub mod resolv_conf;
 pub(crate) mod socket;
 pub(crate) mod sysctl;
+pub(crate) mod systemd;
 pub(crate) mod ttl_cache;
 pub mod tuning;

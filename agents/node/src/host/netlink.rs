@@ -6,14 +6,16 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
+use futures::{TryStream, TryStreamExt as _};
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
 };
-use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
+use rtnetlink::packet_route::link::{
+    InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -21,6 +23,7 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType,
 };
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use tokio::sync::Mutex;
 use tokio::task::AbortHandle;
 
 /// The kernel answers at once, but the library drops a reply that it cannot parse.
@@ -39,6 +42,8 @@ pub(crate) struct Link {
     pub(crate) mtu: u32,
     /// Whether it is up and has a carrier.
     pub(crate) is_running: bool,
+    /// The device through which a VXLAN device sends.
+    pub(crate) tunnel_parent: Option<u32>,
 }
 
 /// An address of the host.
@@ -87,6 +92,8 @@ pub(crate) enum NextHop {
 pub struct Netlink {
     handle: Handle,
     connection: AbortHandle,
+    /// The kernel refuses a dump with `EBUSY` while another one runs on the same socket.
+    dumping: Mutex<()>,
 }
 
 impl Drop for Netlink {
@@ -103,7 +110,20 @@ impl Netlink {
     pub fn connect() -> io::Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection).abort_handle();
-        Ok(Self { handle, connection })
+        Ok(Self {
+            handle,
+            connection,
+            dumping: Mutex::default(),
+        })
+    }
+
+    /// Collects the replies to the dump request that `send` makes.
+    async fn dump<S>(&self, send: impl FnOnce() -> S) -> io::Result<Vec<S::Ok>>
+    where
+        S: TryStream<Error = rtnetlink::Error>,
+    {
+        let _turn = self.dumping.lock().await;
+        request(send().try_collect()).await
     }
 
     /// Looks up a device by name.
@@ -163,9 +183,8 @@ impl Netlink {
     /// Removes an address from a device, if the device has it.
     pub(crate) async fn delete_address(&self, device: u32, address: IpAddr) -> io::Result<()> {
         let query = self.handle.address().get().set_link_index_filter(device);
-        let found: Vec<_> =
-            request(query.set_address_filter(address).execute().try_collect()).await?;
-        for message in found {
+        let query = query.set_address_filter(address);
+        for message in self.dump(|| query.execute()).await? {
             request(self.handle.address().del(message).execute()).await?;
         }
         Ok(())
@@ -174,8 +193,8 @@ impl Netlink {
     /// Returns the indices of the devices that have this address.
     pub(crate) async fn devices_with_address(&self, address: IpAddr) -> io::Result<Vec<u32>> {
         let addresses = self.handle.address().get().set_address_filter(address);
-        let devices = addresses.execute().map_ok(|message| message.header.index);
-        request(devices.try_collect()).await
+        self.dump(|| addresses.execute().map_ok(|message| message.header.index))
+            .await
     }
 
     /// Adds an address without a subnet to a device, unless the device already has it.
@@ -191,9 +210,8 @@ impl Netlink {
 
     /// Lists the addresses of all devices.
     pub(crate) async fn addresses(&self) -> io::Result<Vec<Address>> {
-        let messages = self.handle.address().get().execute();
-        let addresses = messages.try_filter_map(async |message| Ok(parse_address(&message)));
-        request(addresses.try_collect()).await
+        let messages = self.dump(|| self.handle.address().get().execute()).await?;
+        Ok(messages.iter().filter_map(parse_address).collect())
     }
 
     /// Adds or renews an address that the kernel removes after `lifetime`, in whole seconds. It is
@@ -241,14 +259,9 @@ impl Netlink {
     /// # Errors
     /// Returns the kernel's error.
     pub async fn routes(&self) -> io::Result<Vec<Route>> {
-        let all = RouteMessage::default();
-        let messages = self.handle.route().get(all).execute();
-        request(
-            messages
-                .try_filter_map(async |message| Ok(parse_route(&message)))
-                .try_collect(),
-        )
-        .await
+        let query = self.handle.route().get(RouteMessage::default());
+        let parse = |message| std::future::ready(Ok(parse_route(&message)));
+        self.dump(|| query.execute().try_filter_map(parse)).await
     }
 
     /// Returns whether packets to `address` are sent through a router.
@@ -363,7 +376,7 @@ impl Netlink {
         is_wanted: impl Fn(&NeighbourAttribute) -> bool,
     ) -> io::Result<BTreeSet<(IpAddr, MacAddress)>> {
         let listing = self.handle.neighbours().get().set_address_family(family);
-        let entries: Vec<NeighbourMessage> = request(listing.execute().try_collect()).await?;
+        let entries = self.dump(|| listing.execute()).await?;
         let (kept, stale): (Vec<_>, Vec<_>) = entries
             .into_iter()
             .filter(|entry| entry.header.ifindex == device && is_permanent(entry))
@@ -422,7 +435,7 @@ fn route_to(destination: IpNet) -> io::Result<RouteMessageBuilder<IpAddr>> {
         .map_err(io::Error::other)
 }
 
-fn parse_address(message: &AddressMessage) -> Option<Address> {
+pub(super) fn parse_address(message: &AddressMessage) -> Option<Address> {
     // On a point-to-point link, `Address` is the other end, and `Local` follows it.
     let ip = message
         .attributes
@@ -443,27 +456,41 @@ fn parse_address(message: &AddressMessage) -> Option<Address> {
     })
 }
 
-fn parse_link(message: &LinkMessage) -> Link {
+pub(super) fn parse_link(message: &LinkMessage) -> Link {
     let mut link = Link {
         index: message.header.index,
         name: String::new(),
         mac: None,
         mtu: 0,
         is_running: message.header.flags.contains(LinkFlags::Running),
+        tunnel_parent: None,
     };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok(),
             LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            LinkAttribute::LinkInfo(info) => {
+                link.tunnel_parent = info.iter().find_map(parse_tunnel_parent)
+            }
             _ => {}
         }
     }
     link
 }
 
+fn parse_tunnel_parent(info: &LinkInfo) -> Option<u32> {
+    let LinkInfo::Data(InfoData::Vxlan(settings)) = info else {
+        return None;
+    };
+    settings.iter().find_map(|setting| match setting {
+        InfoVxlan::Link(parent) => Some(*parent),
+        _ => None,
+    })
+}
+
 /// Returns `None` for a route in another table, or of a protocol other than IP.
-fn parse_route(message: &RouteMessage) -> Option<Route> {
+pub(super) fn parse_route(message: &RouteMessage) -> Option<Route> {
     if message.header.table != RouteHeader::RT_TABLE_MAIN {
         return None;
     }
@@ -499,4 +526,25 @@ fn parse_route(message: &RouteMessage) -> Option<Route> {
         protocol: message.header.protocol.into(),
         gateway,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::command::run;
+
+    #[tokio::test]
+    async fn concurrent_dumps_share_one_connection() {
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+            return kontiki_skip::skip("needs root");
+        }
+        let routes =
+            (0..2_000).map(|n| format!("route add 10.{}.{}.0/24 dev lo\n", n / 256, n % 256));
+        let setup = format!("link set lo up\n{}", String::from_iter(routes));
+        run("ip", &["-batch", "-"], &setup).await.unwrap();
+        let netlink = Netlink::connect().unwrap();
+        let (first, second, _) =
+            tokio::try_join!(netlink.routes(), netlink.routes(), netlink.addresses()).unwrap();
+        assert_eq!([first.len(), second.len()], [2_000; 2]);
+    }
 }

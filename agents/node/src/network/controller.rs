@@ -21,6 +21,7 @@ use super::vxlan::Vtep;
 use super::{firewall, probe, routes};
 use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
+use crate::host::changes::HostChanges;
 use crate::host::netfilter::{Canary, wait_for_flush};
 use crate::host::{blocking, command, sysctl};
 
@@ -97,6 +98,7 @@ impl<'a> Controller<'a> {
     async fn keep_configured(&self) {
         let env = &self.config.env;
         let mut nodes = self.nodes.subscribe();
+        let mut host = HostChanges::subscribe(env, routes::may_need_repair);
         let mut canaries = Vec::new();
         let mut resync = env.sleep(RESYNC_INTERVAL);
         let mut is_resync = true;
@@ -131,11 +133,24 @@ impl<'a> Controller<'a> {
             );
             is_resync = tokio::select! {
                 _ = nodes.changed() => false,
+                () = host.changed(), if self.has_own_network() => {
+                    behind_router.clear();
+                    self.has_mtu_changed().await
+                }
                 () = &mut resync => true,
                 () = wait_for_flush(env.as_ref(), &canaries) => true,
                 () = &mut closed => true,
             };
         }
+    }
+
+    async fn has_mtu_changed(&self) -> bool {
+        let Some(applied) = self.applied.borrow().clone() else {
+            return false;
+        };
+        // If the check fails, the resync repeats it and reports the error.
+        let has_changed = setup::has_mtu_changed(self.config, &applied.provider).await;
+        has_changed.unwrap_or(true)
     }
 
     /// Syncs the routes. Applies the node's own configuration too if `is_resync` is set or the pod

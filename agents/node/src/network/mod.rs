@@ -36,6 +36,7 @@ use kontiki_model::Kind;
 pub use problems::NetworkProblems;
 pub(crate) use problems::Source;
 pub use routes::ROUTE_PROTOCOL;
+pub(crate) use routes::may_need_repair;
 use serde_json::Value;
 use tokio::sync::watch;
 pub use vxlan::{MIN_IPV6_MTU, PORT as VXLAN_PORT};

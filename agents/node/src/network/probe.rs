@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result};
 use hickory_server::proto::op::{Message, MessageType, OpCode, Query};
 use hickory_server::proto::rr::{Name, RecordType};
 use kontiki_machinery::cidr::IpNet;
+use kontiki_model::network_conditions::{MAX_PROBED_PEERS, describe_unreachable};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
@@ -30,9 +31,6 @@ const REPLY: u8 = b'!';
 const ROUND_DURATION: Duration = Duration::from_secs(3);
 /// A target is reported after this many rounds in a row without a reply.
 const FAILED_ROUNDS: u32 = 4;
-/// Each node probes this many of the nodes that follow it by name, so that the work of a node does
-/// not grow with the cluster.
-const MAX_PEERS: usize = 8;
 /// The size of the IP and UDP headers.
 const IPV4_HEADER_BYTES: usize = 28;
 const IPV6_HEADER_BYTES: usize = 48;
@@ -98,7 +96,7 @@ fn peer_checks(own_name: &str, own_mtu: u32, nodes: &Peers) -> Vec<Check> {
         .filter(|(_, peer)| !peer.is_behind_nat())
         .filter_map(|(name, peer)| Some((name, peer, probed_mtu(peer)?)));
     let mut checks = Vec::new();
-    for (node, peer, mtu) in probed.take(MAX_PEERS) {
+    for (node, peer, mtu) in probed.take(MAX_PROBED_PEERS) {
         let mtu = u16::try_from(mtu.min(own_mtu)).unwrap_or(u16::MAX);
         for address in peer.pod_cidrs.iter().copied().map(probe_netns::address_in) {
             checks.push(Check::Reach {
@@ -131,12 +129,12 @@ fn describe(failed: &[&Check]) -> Option<String> {
     }
     too_large.retain(|node, _| !unreachable.contains(node));
     if !unreachable.is_empty() {
-        problems.push(format!(
-            "pods cannot reach the pods of {}: check the firewalls of the nodes and between them; \
-             if the network drops packets with pod addresses, use --cni vxlan and allow UDP port {}",
-            Vec::from_iter(unreachable).join(", "),
+        let remedy = format!(
+            "check the firewalls of the nodes and between them; if the network drops packets with \
+             pod addresses, use --cni vxlan and allow UDP port {}",
             vxlan::PORT
-        ));
+        );
+        problems.push(describe_unreachable(&unreachable, &remedy));
     }
     if let Some(mtu) = too_large.values().min() {
         problems.push(format!(

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 
 /// The part of the agent that found a problem. Each has at most one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,11 +18,15 @@ pub(crate) enum Source {
 }
 
 #[derive(Debug, Default)]
-pub struct NetworkProblems(Mutex<BTreeMap<Source, String>>);
+pub struct NetworkProblems {
+    problems: Mutex<BTreeMap<Source, String>>,
+    /// Addresses move on the probe's result, so the servers must learn of it at once.
+    pub(crate) probe_changed: Notify,
+}
 
 impl NetworkProblems {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Source, String>> {
-        self.0.lock()
+        self.problems.lock()
     }
 
     /// Sets or clears the problem of `source`, and logs the change.
@@ -29,6 +34,9 @@ impl NetworkProblems {
         let mut problems = self.lock();
         if problems.get(&source) == problem.as_ref() {
             return;
+        }
+        if source == Source::Probe {
+            self.probe_changed.notify_one();
         }
         if let Some(problem) = problem {
             tracing::warn!("pod network: {problem}");

@@ -10,10 +10,20 @@ use kontiki_model::cluster_network::Backend;
 
 use super::peers::{Peer, Peers};
 use super::vxlan::{self, Vtep};
-use crate::host::netlink::{Netlink, NextHop, Route};
+use crate::host::changes::Change;
+use crate::host::netlink::{LOOPBACK, Netlink, NextHop, Route};
 
 /// The routing protocol ID that marks Kontiki's routes, so that other routes are left alone.
 pub const ROUTE_PROTOCOL: u8 = 76;
+
+/// Returns false for the routes that the agent adds, and the addresses that it keeps renewing.
+pub(crate) fn may_need_repair(change: &Change) -> bool {
+    match change {
+        Change::AddressAdded(address) => !address.is_floating && address.device != LOOPBACK,
+        Change::RouteAdded(route) => route.protocol != ROUTE_PROTOCOL,
+        Change::Link | Change::AddressRemoved(_) | Change::RouteRemoved => true,
+    }
+}
 
 /// Removes the peers whose pods get no route, because NAT lies between them and this node.
 ///

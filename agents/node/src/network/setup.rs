@@ -73,6 +73,21 @@ async fn pod_mtu(config: &NodeConfig) -> Result<u32> {
     ))
 }
 
+/// Returns whether the node's interface now calls for another MTU than the provider has.
+pub(super) async fn has_mtu_changed(config: &NodeConfig, provider: &Provider) -> Result<bool> {
+    let Some(mtu) = provider.routed_mtu() else {
+        return Ok(false);
+    };
+    if pod_mtu(config).await? == mtu {
+        return Ok(false);
+    }
+    // A network manager can remove the address for a moment.
+    let uplinks = Netlink::connect()?
+        .devices_with_address(config.node_ip)
+        .await?;
+    Ok(!uplinks.is_empty())
+}
+
 /// With IPv6, pods cannot start below its minimum. The tunnel is refused then, so its headers need
 /// no room.
 fn usable_mtu(mtu: u32, families: &[IpFamily]) -> u32 {

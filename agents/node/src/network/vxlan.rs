@@ -74,6 +74,10 @@ pub(super) async fn sync(
             let devices = netlink.devices_with_address(pod_cidr.network()).await?;
             is_up_to_date &= devices.contains(&link.index);
         }
+        // The node's IP can move to another interface, such as a new bond or bridge.
+        let parents = netlink.devices_with_address(local.node_ip).await?;
+        let is_parent = |device: &u32| link.tunnel_parent == Some(*device);
+        is_up_to_date &= parents.is_empty() || parents.iter().any(is_parent);
         if is_up_to_date && !remotes.is_empty() {
             device = Some(link.index);
         } else {

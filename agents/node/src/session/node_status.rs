@@ -10,6 +10,7 @@ use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_base::local_storage;
 use kontiki_model::attachment;
 use kontiki_model::cloud_provider::{PROVIDED_NODE_IP_ANNOTATION, UNINITIALIZED_TAINT};
+use kontiki_model::network_conditions::{PACKET_RULES_REFUSED, POD_NETWORK_PROBLEM};
 use kontiki_model::resources::{Resources, format_amount};
 use kontiki_proto::node as pb;
 use kontiki_proto::tunnel;
@@ -245,13 +246,6 @@ fn parse_os_image(release: &str) -> String {
 /// Time for which the node stays ready while the runtime does not respond, as in the kubelet. A
 /// runtime that restarts within this time has kept its containers running.
 const RUNTIME_GRACE_PERIOD: Duration = Duration::from_secs(30);
-
-/// Node condition that is true while the nftables rules for Services or NetworkPolicies cannot be
-/// applied.
-pub const PACKET_RULES_REFUSED: &str = "PacketRulesRefused";
-
-/// Node condition that is true while the pod network cannot be set up, or fails its probes.
-pub const POD_NETWORK_PROBLEM: &str = "PodNetworkProblem";
 
 /// The reason of the condition `TunnelUnavailable` while servers can reach the node.
 pub const TUNNEL_OPEN: &str = "TunnelOpen";

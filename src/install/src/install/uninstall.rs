@@ -41,6 +41,7 @@ const AGENT_FILES: &[&str] = &[
     "hollow.jsonl*",
     "image-pulls.json*",
     "leases",
+    "load-balancer.json*",
     "logs",
     "names.json*",
     "network-policies.json*",

@@ -13,6 +13,7 @@ use super::shutdown::{ShutdownProgress, ShutdownRequest};
 use crate::config::ShutdownPolicy;
 use crate::context::NodeContext;
 use crate::host::logind::{self, InhibitorLock, ShutdownSignals};
+use crate::load_balancer::wait_for_handover;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after the last pod has stopped for its status to reach a server.
@@ -63,7 +64,10 @@ async fn watch_logind(
         if is_shutting_down && !was_shutting_down {
             tracing::info!("the host is shutting down; terminating all pods");
             record_event(ctx, "Shutdown manager detected shutdown event");
-            terminate_pods(policy, inputs, ctx.env.as_ref()).await;
+            tokio::join!(
+                terminate_pods(policy, inputs, ctx.env.as_ref()),
+                wait_for_handover(&ctx.held_addresses, ctx.env.as_ref())
+            );
             lock = None;
         } else if !is_shutting_down && lock.is_none() {
             if was_shutting_down {

@@ -1,83 +1,39 @@
-//! Holds the addresses of LoadBalancer Services that the servers assign to this node.
-//!
-//! Every node's Service proxy has rules for all of these addresses. The holder only attracts the
-//! traffic from outside: it has the address on an interface, so that the kernel answers ARP and
-//! neighbor solicitations, and it announces the address when it takes it over.
+//! Takes, renews, announces and releases the addresses that the servers assign to this node.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::select_all;
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::Service;
 use kontiki_base::env::MonoTime;
-use kontiki_base::object::ObjectKey;
-use kontiki_client::api::Client;
-use kontiki_machinery::cidr::{self, IpFamily};
+use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::Kind;
 use kontiki_model::feed::topic;
-use kontiki_model::load_balancer::{Holding, Holdings, SUBNETS_ANNOTATION, assignment};
-use kontiki_model::plan::PatchType;
-use kontiki_model::{Kind, meta};
-use serde_json::json;
-use tokio::sync::{Notify, watch};
+use kontiki_model::load_balancer::{Holding, Holdings, assignment};
+use tokio::sync::watch;
 
+use super::saved::{self, ADDRESS_LIFETIME, HeldAddresses, RENEWAL_INTERVAL};
 use crate::api::events::NodeEventRecorder;
 use crate::api::feed_cache::{FeedCache, Record};
-use crate::api::reflector::ReflectorEvent;
 use crate::config::NodeConfig;
 use crate::host::announce::{Announcer, Claim, Schedule};
-use crate::host::floating::{self, FloatingError, Interface};
+use crate::host::changes::HostChanges;
+use crate::host::floating::{FloatingError, Interface, Layout};
 use crate::host::netlink::Netlink;
+use crate::network::may_need_repair;
 
-/// Outlasts a restart of the agent, but not the default grace period of a silent node.
-const ADDRESS_LIFETIME: Duration = Duration::from_secs(5);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node with addresses checks whether a renewal or an announcement is due.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// By this time after a takeover, only a machine outside the cluster can still have the address.
 const CONFLICT_CHECK_DELAY: Duration = Duration::from_secs(7);
 /// By this time, a node that reaches a server has learned of a newer holder in its own cluster.
 const MAX_YIELD_DURATION: Duration = Duration::from_secs(60);
-const SUBNETS_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A busy link must not delay the renewals.
 const MAX_WAITING_CLAIMS: usize = 100;
-/// Keeps the annotation small on a host with very many routes.
-const MAX_SUBNETS: usize = 64;
-
-/// Never returns. A simulated or loopback node has no link, and holds nothing.
-pub(super) async fn run(config: NodeConfig, client: Client, feed: Arc<FeedCache>) {
-    if !config.has_own_network() {
-        return std::future::pending().await;
-    }
-    let netlink = loop {
-        match Netlink::connect() {
-            Ok(netlink) => break netlink,
-            Err(error) => tracing::warn!(%error, "cannot open a netlink socket; retrying"),
-        }
-        config.env.sleep(RETRY_DELAY).await;
-    };
-    let has_failed = Notify::new();
-    let mut holder = Holder {
-        has_failed: &has_failed,
-        yielded: BTreeMap::new(),
-        config: &config,
-        netlink: &netlink,
-        events: NodeEventRecorder::start(client.clone(), &config.env, &config.name),
-        holdings: Holdings::new(config.name.clone()),
-        held: BTreeMap::new(),
-        failures: BTreeMap::new(),
-        announcers: BTreeMap::new(),
-    };
-    tokio::join!(
-        holder.run(&feed),
-        publish_subnets(&config, &client, &feed, &netlink, &has_failed)
-    );
-}
 
 /// An address that is on an interface.
 struct Held {
@@ -90,7 +46,7 @@ struct Held {
     has_reported_conflict: bool,
 }
 
-struct Holder<'a> {
+pub(super) struct Holder<'a> {
     config: &'a NodeConfig,
     netlink: &'a Netlink,
     events: NodeEventRecorder,
@@ -98,8 +54,7 @@ struct Holder<'a> {
     held: BTreeMap<IpAddr, Held>,
     /// The addresses that could not be held: why, and when to try again.
     failures: BTreeMap<IpAddr, (String, MonoTime)>,
-    /// Asks for a new look at the node's subnets.
-    has_failed: &'a Notify,
+    published: &'a watch::Sender<HeldAddresses>,
     /// Since when this node has left each of its addresses to a newer holder. `None` once that has
     /// been reported.
     yielded: BTreeMap<IpAddr, Option<MonoTime>>,
@@ -107,18 +62,45 @@ struct Holder<'a> {
     announcers: BTreeMap<(u32, IpFamily), Announcer>,
 }
 
-impl Holder<'_> {
-    async fn run(&mut self, feed: &FeedCache) {
+impl<'a> Holder<'a> {
+    pub(super) fn new(
+        config: &'a NodeConfig,
+        netlink: &'a Netlink,
+        events: NodeEventRecorder,
+        published: &'a watch::Sender<HeldAddresses>,
+    ) -> Self {
+        Self {
+            config,
+            netlink,
+            events,
+            holdings: Holdings::new(config.name.clone()),
+            held: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            published,
+            yielded: BTreeMap::new(),
+            announcers: BTreeMap::new(),
+        }
+    }
+
+    /// Never returns.
+    pub(super) async fn run(&mut self, feed: &FeedCache) {
         let env = &self.config.env;
         let mut services = feed.subscribe(|name| {
             topic::parse_bucket_topic(name).is_some_and(|(kind, _)| kind == Kind::Service)
         });
-        let mut tick = env.sleep(TICK_INTERVAL);
+        // The servers may all be down, or slow to answer.
+        tokio::select! {
+            records = services.next() => records.iter().for_each(|r| self.apply(r)),
+            never = saved::keep(&self.config.data_dir, env.as_ref()) => match never {},
+        }
+        let mut host = HostChanges::subscribe(env, may_need_repair);
+        let mut tick = env.sleep(Duration::ZERO);
         loop {
             let has_addresses = !self.holdings.assigned().is_empty();
             tokio::select! {
                 records = services.next() => records.iter().for_each(|r| self.apply(r)),
                 () = &mut tick, if has_addresses => tick = env.sleep(TICK_INTERVAL),
+                () = host.changed(), if has_addresses => self.adapt_to_host().await,
                 claim = next_claim(&self.announcers) => if !self.hear(claim) {
                     continue;
                 },
@@ -146,6 +128,33 @@ impl Holder<'_> {
                 self.holdings.update_service(&key, service.as_ref());
             }
             Err(error) => tracing::warn!(record.key, %error, "cannot parse a Service"),
+        }
+    }
+
+    /// Makes the next sync put every address on the interface where it now belongs, and announce
+    /// it: the link may have been down, or have another MAC address.
+    async fn adapt_to_host(&mut self) {
+        let now = self.config.env.now_mono();
+        for (_, retry_at) in self.failures.values_mut() {
+            *retry_at = now;
+        }
+        for held in self.held.values_mut() {
+            held.next_renewal = now;
+            held.announcements = Schedule::default();
+        }
+        let layout = match Layout::read(self.netlink).await {
+            Ok(layout) => layout,
+            Err(error) => return tracing::warn!(%error, "cannot list the host's subnets"),
+        };
+        let node_ip = Some(self.config.node_ip);
+        let misplaced = self.held.extract_if(.., |ip, held| {
+            let device = layout.device_for(*ip, node_ip);
+            device.is_some_and(|device| device != held.device)
+        });
+        for (address, held) in Vec::from_iter(misplaced) {
+            self.announcers
+                .remove(&(held.device, IpFamily::of(address)));
+            saved::release(self.netlink, held.device, address).await;
         }
     }
 
@@ -179,10 +188,7 @@ impl Holder<'_> {
         let wanted = self.holdings.to_hold(now);
         let unwanted = self.held.extract_if(.., |ip, _| !wanted.contains_key(ip));
         for (address, held) in Vec::from_iter(unwanted) {
-            tracing::info!(%address, "releasing a load balancer address");
-            if let Err(error) = self.netlink.delete_floating(held.device, address).await {
-                tracing::warn!(%address, %error, "cannot remove an address; it will expire");
-            }
+            saved::release(self.netlink, held.device, address).await;
         }
         self.failures.retain(|ip, _| wanted.contains_key(ip));
         self.report_long_yields(&wanted, now);
@@ -196,6 +202,10 @@ impl Holder<'_> {
                 Err(error) => self.fail(address, &holding, &error).await,
             }
         }
+        let revision = |(ip, held): (&IpAddr, &Held)| (*ip, held.holding.revision.get());
+        let held = HeldAddresses::from_iter(self.held.iter().map(revision));
+        self.published
+            .send_if_modified(|old| std::mem::replace(old, held.clone()) != held);
         // A node that has yielded an address keeps listening to the newer holder.
         if self.holdings.assigned().is_empty() {
             self.announcers.clear();
@@ -280,7 +290,6 @@ impl Holder<'_> {
                 tracing::debug!(%address, %error, "cannot remove an address; it will expire");
             }
         }
-        self.has_failed.notify_one();
         let message = format!("Node {} cannot hold {address}: {error}", self.config.name);
         let retry_at = self.config.env.now_mono().plus(RETRY_DELAY);
         let previous = self.failures.insert(address, (message.clone(), retry_at));
@@ -308,89 +317,4 @@ async fn next_claim(announcers: &BTreeMap<(u32, IpFamily), Announcer>) -> Claim 
             Err(error) => tracing::debug!(%error, "cannot receive announcements"),
         }
     }
-}
-
-/// Keeps the subnets of this node's links in its Node, which also tells the servers that it can hold
-/// addresses.
-async fn publish_subnets(
-    config: &NodeConfig,
-    client: &Client,
-    feed: &FeedCache,
-    netlink: &Netlink,
-    has_failed: &Notify,
-) {
-    // The outer `None` means that there is no Node.
-    let (sender, mut published) = watch::channel(None::<Option<String>>);
-    let watch_node = feed.reflect(Kind::Node, Some(&config.name), |event| {
-        let object = match event {
-            ReflectorEvent::Replace(mut objects) => objects.pop(),
-            ReflectorEvent::Upsert(object) => Some(object),
-            ReflectorEvent::Delete(_) => None,
-        };
-        let node = object.and_then(|object| object.parse::<Node>().ok());
-        let annotation =
-            |node: Node| meta::annotation(&node.metadata, SUBNETS_ANNOTATION).map(String::from);
-        let value = node.map(annotation);
-        sender.send_if_modified(|known| std::mem::replace(known, value.clone()) != value);
-    });
-    let publish = async {
-        loop {
-            let current = published.borrow_and_update().clone();
-            let mut delay = SUBNETS_CHECK_INTERVAL;
-            if let Some(current) = current
-                && let Err(error) = update_subnets(config, client, netlink, current).await
-            {
-                tracing::warn!("cannot publish the node's subnets; retrying: {error:#}");
-                delay = RETRY_DELAY;
-            }
-            tokio::select! {
-                _ = published.changed() => {}
-                () = has_failed.notified() => {}
-                () = config.env.sleep(delay) => {}
-            }
-        }
-    };
-    tokio::join!(watch_node, publish);
-}
-
-async fn update_subnets(
-    config: &NodeConfig,
-    client: &Client,
-    netlink: &Netlink,
-    current: Option<String>,
-) -> anyhow::Result<()> {
-    let wanted = list_subnets(config, netlink).await?;
-    if current != wanted {
-        let patch = json!({ "metadata": { "annotations": { SUBNETS_ANNOTATION: wanted } } });
-        let key = ObjectKey::new("", config.name.as_str());
-        client
-            .patch(Kind::Node, &key, "", PatchType::Merge, &patch)
-            .await?;
-    }
-    Ok(())
-}
-
-/// Lists the subnets in which the node can hold addresses. Returns `None` if it can hold none at all,
-/// not even on the interface of its IP.
-async fn list_subnets(config: &NodeConfig, netlink: &Netlink) -> io::Result<Option<String>> {
-    let can_hold = async |device| match Interface::open(netlink, device).await {
-        Err(FloatingError::Io(error)) => Err(error),
-        opened => Ok(opened.is_ok()),
-    };
-    let mut found = floating::subnets(netlink).await?;
-    for range in config.network.cluster.all_cidrs() {
-        found.retain(|(subnet, _)| !cidr::overlaps(*subnet, range));
-    }
-    let mut subnets = BTreeSet::new();
-    for (subnet, device) in found {
-        if subnets.len() < MAX_SUBNETS && can_hold(device).await? {
-            subnets.insert(subnet);
-        }
-    }
-    let mut is_eligible = !subnets.is_empty();
-    for own in netlink.addresses().await? {
-        is_eligible |= own.ip == config.node_ip && can_hold(own.device).await?;
-    }
-    let texts = subnets.iter().map(ToString::to_string);
-    Ok(is_eligible.then(|| Vec::from_iter(texts).join(",")))
 }
