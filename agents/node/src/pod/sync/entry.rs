@@ -248,7 +248,8 @@ impl PodEntry {
             if is_same_status(&api_status, sent) {
                 self.status_diverged_since_ms = None;
             } else {
-                self.status_diverged_since_ms.get_or_insert(now_ms);
+                let since = now_ms - known_divergence_ms(&api_status, now_ms);
+                self.status_diverged_since_ms.get_or_insert(since);
             }
             let mut merged = merge_status(&api_status, sent);
             // A terminal phase is final, regardless of which component set it. The phase of a
@@ -280,6 +281,22 @@ impl PodEntry {
     }
 }
 
+/// Returns how much sooner than usual a status that differs from `api_status` may be sent again.
+///
+/// If the servers marked the pod not ready a while ago, the API is not lagging: the node has been
+/// away. Its pods must be ready by the time that it gets traffic again, 2 s after its return. The
+/// rest of the delay lets the leader learn of that return first.
+fn known_divergence_ms(api_status: &PodStatus, now_ms: i64) -> i64 {
+    // Longer than the servers keep marking the pods of a node that reports `Ready=False`.
+    const MIN_AGE_MS: i64 = 4_000;
+    let conditions = api_status.conditions.iter().flatten();
+    let was_away = conditions
+        .filter(|c| c.type_ == "Ready" && c.reason.as_deref() == Some("NodeNotReady"))
+        .filter_map(|c| c.last_transition_time.as_ref())
+        .any(|marked_at| now_ms - from_time(marked_at) >= MIN_AGE_MS);
+    if was_away { 2_000 } else { 0 }
+}
+
 /// Returns `local_status` with the conditions and fields that other components own taken from
 /// `api_status`.
 fn merge_status(api_status: &PodStatus, local_status: &PodStatus) -> PodStatus {
@@ -307,6 +324,27 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn status_is_corrected_sooner_after_the_node_has_been_away() {
+        for (reason, now_ms, expected) in [
+            ("NodeNotReady", 60_000, 58_000),
+            ("NodeNotReady", 1_000, 1_000),
+            ("ContainersNotReady", 60_000, 60_000),
+        ] {
+            let mut entry = PodEntry::new(Pod::default(), true, 0, 0);
+            entry.sent_status = Some(PodStatus::default());
+            let ready = json!({
+                "type": "Ready",
+                "status": "False",
+                "reason": reason,
+                "lastTransitionTime": "1970-01-01T00:00:00Z",
+            });
+            let pod = json!({"status": {"conditions": [ready]}});
+            entry.update(serde_json::from_value(pod).unwrap(), now_ms);
+            assert_eq!(entry.status_diverged_since_ms, Some(expected), "{reason}");
+        }
+    }
 
     #[test]
     fn restarted_agent_restores_an_exceeded_deadline_and_keeps_the_grace_period() {
