@@ -25,7 +25,7 @@ use super::router::Router;
 use super::tls;
 use crate::authn::credentials;
 use crate::filters::chain::{HandlerChain, Peer};
-use crate::filters::memory::{Connection, STREAM_WINDOW_BYTES};
+use crate::filters::memory::{Connection, MAX_UNSENT_BYTES, STREAM_WINDOW_BYTES};
 use crate::request::user::CertificateUntrusted;
 use crate::response::basic::error_response;
 use crate::util::shutdown::Shutdown;
@@ -208,6 +208,9 @@ async fn serve_connection(
 ) {
     if let Err(error) = kontiki_proto::socket::tune(&socket) {
         tracing::debug!(%error, "cannot set the socket options that detect a dead peer");
+    }
+    if let Err(error) = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
+        tracing::debug!(%error, "cannot limit the socket's send queue");
     }
     let env = chain.env.clone();
     let acceptor = TlsAcceptor::from(state.borrow().tls.config.clone());

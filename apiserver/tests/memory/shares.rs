@@ -6,9 +6,9 @@ use kontiki_apiserver::MemoryAllowance;
 use kontiki_proto::api;
 use kontiki_proto::memory::Limits;
 use kontiki_tree::{Value, json};
-use kontiki_wait::eventually;
+use kontiki_wait::{eventually, until};
 use prost::Message as _;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::client::{Client, Endpoint, LARGE_WINDOW, Request, SMALL_WINDOW, failure};
 use crate::common::{ADMIN_TOKEN, BOB_TOKEN, Server};
@@ -95,6 +95,39 @@ async fn unread_watches_fill_only_the_share_of_their_user() {
         bob.is_closed() && budget.usage().output == 0
     })
     .await;
+}
+
+#[tokio::test]
+async fn send_queue_of_an_unread_watch_is_within_what_its_user_pays() {
+    let (server, admin, _) = start(LARGE_WINDOW).await;
+    for name in ["b", "c", "d", "e", "f", "g"] {
+        admin
+            .create(CONFIG_MAPS, &large_object(name))
+            .await
+            .unwrap();
+    }
+    let budget = server.handle.client_memory();
+    let tcp = tokio::net::TcpStream::connect(server.addr()).await.unwrap();
+    let client_addr = tcp.local_addr().unwrap();
+    let connector = server.tls_connector(b"http/1.1", None);
+    let mut unread = connector
+        .connect(server.addr().ip().into(), tcp)
+        .await
+        .unwrap();
+    let request = format!(
+        "GET {CONFIG_MAPS}?watch=true HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {BOB_TOKEN}\r\n\r\n"
+    );
+    unread.write_all(request.as_bytes()).await.unwrap();
+    let queued = || {
+        let mut sockets = procfs::net::tcp().unwrap().into_iter();
+        let socket =
+            sockets.find(|s| (s.local_address, s.remote_address) == (server.addr(), client_addr));
+        socket.map_or(0, |socket| socket.tx_queue)
+    };
+    until("the client's window is full", || queued() > 0).await;
+    server.activity.wait_until_idle().await;
+    assert!(queued() < 200 << 10, "{}", queued());
+    assert!(budget.usage().output > 0, "the rest waits in the server");
 }
 
 #[test]
