@@ -55,7 +55,7 @@ impl State {
     }
 
     /// Returns the state with its times corrected for a reader whose clock shows `now_ms`.
-    pub(super) fn as_seen_at(mut self, now_ms: i64) -> Self {
+    pub(super) fn seen_at(mut self, now_ms: i64) -> Self {
         self.stored_at_ms = self.stored_at_ms.min(now_ms);
         Self {
             time_ms: self.corrected(self.time_ms, self.elapsed_ms),

@@ -13,7 +13,9 @@ use prost::Message as _;
 use serde::Serialize;
 
 use super::batch::Batch;
-use super::layout::{self, BatchIndex, Change, Class, Record, ResourceId, delete, put};
+use super::layout::{
+    self, BatchIndex, Change, Class, Record, ResourceId, SegmentIndex, delete, put,
+};
 use super::scan::{BATCH_READ_BYTES, Filter, Indexes, Scan, not_ready, read_records, read_state};
 use crate::error::Result;
 use crate::memory::{Demand, Reservation};
@@ -98,8 +100,12 @@ async fn rewrite(
         return Ok(0);
     };
     let mut index: BatchIndex = layout::decode(&stored)?;
-    // A batch has one segment for each resource.
-    let Some(position) = index.segments.iter().position(|s| filter.may_select(s)) else {
+    // The object is in its collection's own segment, or else in the resource's shared one.
+    let find = |namespace: Option<&String>| {
+        let mut segments = index.segments.iter();
+        segments.position(|s| s.namespace.as_ref() == namespace && filter.may_select(s))
+    };
+    let Some(position) = find(Some(&filter.namespace)).or_else(|| find(None)) else {
         return Ok(0);
     };
     let segment = index.segments.remove(position);
@@ -127,11 +133,15 @@ async fn rewrite(
             record,
         });
     }
-    let encoded = rest.encode(index.after_revision, batch).await?;
+    let encoded = rest.encode(index.after_revision, batch, |_, _| ()).await?;
     for chunk in encoded.chunks {
         write_if_unchanged(kv, &stored, vec![Op::Put(chunk)]).await?;
     }
     let segments = encoded.indexes.into_values().flat_map(|new| new.segments);
+    let segments = segments.map(|new| SegmentIndex {
+        namespace: segment.namespace.clone(),
+        ..new
+    });
     index.segments.splice(position..position, segments);
     operations.push(put(stored.key.clone(), index.encode_to_vec()));
     write_if_unchanged(kv, &stored, operations).await?;

@@ -1,7 +1,8 @@
 //! The keys and values of the object history. This is a stored format: fields may only be added.
 //!
 //! Each [`Class`] has a log of batches. A batch is named by the last revision that it covers, and
-//! has one segment for each resource. Below `/kontiki/history/`:
+//! has one segment for each resource. A large [`Collection`] has a segment of its own, so that it can
+//! be dropped before the others. Below `/kontiki/history/`:
 //!
 //! - `state` holds the [`State`].
 //! - `index/CLASS/BATCH` holds a [`BatchIndex`]. The revision is inverted, so the newest is first.
@@ -72,7 +73,7 @@ impl Class {
 }
 
 /// How far the history reaches.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct State {
     /// The batches have the changes up to this revision.
     #[prost(int64, tag = "1")]
@@ -99,6 +100,76 @@ pub(super) struct State {
     /// The recording clock that belongs to `routine_since_ms`.
     #[prost(int64, tag = "8")]
     pub(super) routine_elapsed_ms: i64,
+    /// A leader of 0.4.0 drops this, which only makes the history look shorter.
+    #[prost(message, optional, tag = "9")]
+    pub(super) evictions: Option<Evictions>,
+}
+
+/// No change after this time is missing.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(super) struct Horizon {
+    #[prost(int64, tag = "1")]
+    pub(super) time_ms: i64,
+    /// The recording clock that belongs to the time.
+    #[prost(int64, tag = "2")]
+    pub(super) elapsed_ms: i64,
+}
+
+/// The collections whose history is shorter than that of the others.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Evictions {
+    /// The horizons of the others.
+    #[prost(message, required, tag = "1")]
+    pub(super) regular: Horizon,
+    #[prost(message, required, tag = "2")]
+    pub(super) routine: Horizon,
+    /// The most recent one is last.
+    #[prost(message, repeated, tag = "3")]
+    pub(super) collections: Vec<Eviction>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Eviction {
+    #[prost(message, required, tag = "1")]
+    pub(super) collection: Collection,
+    #[prost(bool, tag = "2")]
+    pub(super) is_routine: bool,
+    #[prost(message, required, tag = "3")]
+    pub(super) horizon: Horizon,
+    /// No change after this revision is missing.
+    #[prost(int64, tag = "4")]
+    pub(super) revision: i64,
+}
+
+/// The objects of one resource in one namespace.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
+pub(super) struct Collection {
+    /// Empty for a cluster-scoped resource.
+    #[prost(string, tag = "1")]
+    pub(super) namespace: String,
+    #[prost(string, tag = "2")]
+    pub(super) group: String,
+    #[prost(string, tag = "3")]
+    pub(super) plural: String,
+}
+
+impl Collection {
+    pub(super) fn contains(&self, change: &Change) -> bool {
+        change.record.namespace == self.namespace && change.resource.is(&self.group, &self.plural)
+    }
+}
+
+impl std::fmt::Display for Collection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.plural)?;
+        if !self.group.is_empty() {
+            write!(f, ".{}", self.group)?;
+        }
+        if !self.namespace.is_empty() {
+            write!(f, " in namespace {}", self.namespace)?;
+        }
+        Ok(())
+    }
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -132,9 +203,20 @@ pub(super) struct SegmentIndex {
     /// The sorted [`name_hash`]es of its objects' namespaces and names.
     #[prost(fixed32, repeated, tag = "5")]
     pub(super) names: Vec<u32>,
+    /// Set if the segment has all changes of one collection, and no others.
+    #[prost(string, optional, tag = "6")]
+    pub(super) namespace: Option<String>,
 }
 
 impl SegmentIndex {
+    pub(super) fn collection(&self) -> Option<Collection> {
+        Some(Collection {
+            namespace: self.namespace.clone()?,
+            group: self.resource.group.clone(),
+            plural: self.resource.plural.clone(),
+        })
+    }
+
     /// Returns false if no object of the segment has this namespace or name.
     pub(super) fn may_contain(&self, name: &str) -> bool {
         self.names.binary_search(&name_hash(name)).is_ok()
@@ -153,8 +235,8 @@ pub(super) struct ResourceId {
     pub(super) group: String,
     #[prost(string, tag = "2")]
     pub(super) plural: String,
-    /// Without the final slash. A segment that has been rewritten has another element here, so that
-    /// its chunks have new keys.
+    /// Without the final slash. A segment that has been rewritten, or is of one collection, has
+    /// further elements here, so that its chunks have keys of their own.
     #[prost(string, tag = "3")]
     pub(super) key_prefix: String,
 }

@@ -13,7 +13,9 @@
 //! - `batch`: collects changes, and encodes them for the store.
 //! - `clock`: ages batches without a wall clock, and corrects times from the future.
 //! - `retention`: the settings, and which batches they drop.
-//! - `recorder`: the leader's loop.
+//! - `horizon`: which changes are missing.
+//! - `floods`: leaves out what changes too fast.
+//! - `recorder`, `health`: the leader's loop, and its problems.
 //! - `scan`: reads changes, newest first.
 //! - `access`: which changes a user may read.
 //! - `forget`: removes one object's changes.
@@ -23,7 +25,10 @@ mod access;
 mod batch;
 mod classify;
 mod clock;
+mod floods;
 mod forget;
+pub(crate) mod health;
+mod horizon;
 mod layout;
 pub(crate) mod queries;
 pub(crate) mod recorder;

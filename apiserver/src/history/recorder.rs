@@ -7,13 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
-use kontiki_base::kv::{Compare, Kv, KvError, Op, Txn};
+use kontiki_base::kv::{Compare, Kv, KvError, Op, RangeReq, Txn};
 use kontiki_base::{KeyRange, Revision, Term, limits};
 use prost::Message as _;
 
 use super::batch::{Batch, CHUNK_BYTES};
 use super::clock::RecordingClock;
-use super::layout::{self, Class, STATE_KEY, State, delete, put};
+use super::floods::Floods;
+use super::health::RecorderHealth;
+use super::layout::{
+    self, BatchIndex, Class, Collection, Horizon, STATE_KEY, SegmentIndex, State, delete, put,
+};
 use super::retention::{HistorySettings, Inventory, StoredBatch};
 use super::scan::{Indexes, read_state};
 use super::transcribe::Transcriber;
@@ -32,9 +36,23 @@ const KEEP_NOTHING: HistorySettings = HistorySettings {
     max_bytes: 0,
 };
 
+/// What a leader remembers across the recorder's retries.
+#[derive(Default)]
+struct Tenure {
+    floods: Floods,
+    /// A gap before the first batch comes from a restore, and is expected.
+    has_stored: bool,
+}
+
 /// Records the history whenever this server leads. Without `settings`, deletes it instead.
-pub(crate) async fn run(kv: Arc<dyn Kv>, env: Arc<dyn Env>, settings: Option<HistorySettings>) {
+pub(crate) async fn run(
+    kv: Arc<dyn Kv>,
+    env: Arc<dyn Env>,
+    settings: Option<HistorySettings>,
+    health: Arc<RecorderHealth>,
+) {
     let mut failures = 0_u32;
+    let mut tenure = Tenure::default();
     loop {
         let status = kv.status();
         let lead = async {
@@ -43,7 +61,7 @@ pub(crate) async fn run(kv: Arc<dyn Kv>, env: Arc<dyn Env>, settings: Option<His
             }
             let recorder = Recorder::load(&*kv, &*env, status.term).await?;
             match settings {
-                Some(settings) => recorder.record(&settings).await,
+                Some(settings) => recorder.record(&settings, &mut tenure, &health).await,
                 None => recorder.erase().await,
             }
         };
@@ -53,8 +71,16 @@ pub(crate) async fn run(kv: Arc<dyn Kv>, env: Arc<dyn Env>, settings: Option<His
         };
         tokio::select! {
             biased;
-            () = leadership_changed(&*kv, status.term, status.is_leader) => failures = 0,
+            () = leadership_changed(&*kv, status.term, status.is_leader) => {
+                failures = 0;
+                tenure = Tenure::default();
+                *health.omitted.lock() = None;
+            }
             Err(error) = work => {
+                // A repeated batch looks like a flood, and is one only if the store throttles it.
+                if error != KvError::TooManyRequests {
+                    tenure.floods = Floods::default();
+                }
                 failures = failures.wrapping_add(1);
                 if failures % FAILURES_PER_WARNING == 2 {
                     tracing::warn!(%error, "cannot record the object history; retrying");
@@ -93,8 +119,11 @@ impl<'a> Recorder<'a> {
         for class in Class::ALL {
             let mut indexes = Indexes::new(class, at);
             let mut batches = Vec::new();
-            while indexes.peek(kv).await?.is_some() {
-                batches.extend(indexes.pop().as_ref().map(StoredBatch::of));
+            while indexes.peek(kv).await?.is_some()
+                && let Some(index) = indexes.pop()
+            {
+                batches.push(StoredBatch::of(&index));
+                inventory.add_segments(class, &index);
             }
             let oldest_first = batches.into_iter().rev();
             oldest_first.for_each(|batch| inventory.push(class, batch));
@@ -120,17 +149,25 @@ impl<'a> Recorder<'a> {
     }
 
     /// Returns only if it fails.
-    async fn record(mut self, settings: &HistorySettings) -> Result<(), KvError> {
+    async fn record(
+        mut self,
+        settings: &HistorySettings,
+        tenure: &mut Tenure,
+        health: &RecorderHealth,
+    ) -> Result<(), KvError> {
         if self.state_revision == Revision::ZERO {
             self.start_over().await?;
         }
         loop {
-            match self.follow(settings).await {
+            match self.follow(settings, tenure, health).await {
                 Err(KvError::Compacted { .. }) => tracing::warn!(
                     "the object history has a gap: the store was restored, or compacted before \
                      its changes were recorded"
                 ),
                 outcome => return outcome,
+            }
+            if tenure.has_stored {
+                *health.gap_at.lock() = Some(self.env.now_mono());
             }
             self.start_over().await?;
         }
@@ -149,15 +186,24 @@ impl<'a> Recorder<'a> {
             routine_since_ms: now,
             complete_elapsed_ms: elapsed_ms,
             routine_elapsed_ms: elapsed_ms,
+            evictions: None,
             ..self.state
         };
         self.commit(operations).await
     }
 
-    async fn follow(&mut self, settings: &HistorySettings) -> Result<(), KvError> {
+    async fn follow(
+        &mut self,
+        settings: &HistorySettings,
+        tenure: &mut Tenure,
+        health: &RecorderHealth,
+    ) -> Result<(), KvError> {
         let mut transcriber = Transcriber::open(self.kv, &self.state).await?;
         let mut clean_up = self.delete_unindexed_data();
         loop {
+            let floods = &mut tenure.floods;
+            floods.advance(self.env.now_mono());
+            *health.omitted.lock() = floods.any_omitted().cloned();
             let mut batch = Batch::default();
             let mut interval = self.env.sleep(FLUSH_INTERVAL);
             while batch.bytes < limits::MAX_HISTORY_BATCH_BYTES {
@@ -166,7 +212,11 @@ impl<'a> Recorder<'a> {
                     () = &mut interval => break,
                     events = transcriber.next() => events?,
                 };
-                transcriber.transcribe(&events, self.env.now_wall(), |change| batch.add(change))?;
+                let add = |change| match floods.omits(&change) {
+                    Some(collection) => batch.omit(collection, &change),
+                    None => batch.add(change),
+                };
+                transcriber.transcribe(&events, self.env.now_wall(), add)?;
             }
             // The position must keep up with the store, or a compaction would look like a gap. It
             // is always one revision behind, because storing it is a write too.
@@ -176,7 +226,12 @@ impl<'a> Recorder<'a> {
                     self.write(std::mem::take(&mut clean_up)).await?;
                 }
                 self.state.time_ms = transcriber.time_ms;
-                self.store(batch, transcriber.revision.get()).await?;
+                self.store(batch, transcriber.revision.get(), settings, floods)
+                    .await?;
+                tenure.has_stored = true;
+            }
+            while let Some((class, collection)) = self.inventory.next_to_evict(settings) {
+                self.evict(settings, class, collection).await?;
             }
             while let Some(operations) = self.drop_oldest(settings) {
                 self.commit(operations).await?;
@@ -200,8 +255,25 @@ impl<'a> Recorder<'a> {
     }
 
     /// Stores a batch that has the changes up to `revision`.
-    async fn store(&mut self, batch: Batch, revision: i64) -> Result<(), KvError> {
-        let encoded = batch.encode(self.state.revision, revision).await?;
+    async fn store(
+        &mut self,
+        mut batch: Batch,
+        revision: i64,
+        settings: &HistorySettings,
+        floods: &mut Floods,
+    ) -> Result<(), KvError> {
+        for ((class, collection), (time_ms, last)) in std::mem::take(&mut batch.omitted) {
+            let horizon = Horizon {
+                time_ms,
+                elapsed_ms: self.clock.elapsed_ms(self.env),
+            };
+            self.state.evict(class, collection, horizon, last);
+        }
+        batch.separate_largest();
+        let encoding = batch.encode(self.state.revision, revision, |segment, changes| {
+            floods.count(segment, changes, settings.max_bytes);
+        });
+        let encoded = encoding.await?;
         let mut operations = Vec::new();
         let mut bytes = 0;
         for chunk in encoded.chunks {
@@ -216,9 +288,50 @@ impl<'a> Recorder<'a> {
             index.elapsed_ms = self.clock.elapsed_ms(self.env);
             operations.push(put(class.index_key(revision), index.encode_to_vec()));
             self.inventory.push(class, StoredBatch::of(&index));
+            self.inventory.add_segments(class, &index);
         }
         self.state.revision = revision;
         self.commit(operations).await
+    }
+
+    /// Deletes some of a collection's oldest segments, and leaves the rest of their batches.
+    async fn evict(
+        &mut self,
+        settings: &HistorySettings,
+        class: Class,
+        collection: Collection,
+    ) -> Result<(), KvError> {
+        let mut operations = Vec::new();
+        // A request to forget an object also rewrites indexes.
+        let mut unchanged = Vec::new();
+        while operations.len().max(unchanged.len()) < limits::MAX_TXN_OPS / 2
+            && let Some(batch) = self.inventory.evict_oldest(settings, class, &collection)
+        {
+            let key = class.index_key(batch.revision);
+            let request = RangeReq::new(KeyRange::single(key.clone()));
+            let Some(stored) = self.kv.range(request).await?.kvs.pop() else {
+                return Err(KvError::Unavailable(
+                    "the object history was deleted".into(),
+                ));
+            };
+            let mut index: BatchIndex = layout::decode(&stored)?;
+            let is_own = |s: &mut SegmentIndex| s.collection().as_ref() == Some(&collection);
+            for segment in index.segments.extract_if(.., is_own) {
+                let key = |chunk| class.chunk_key(batch.revision, &segment.resource, chunk);
+                let chunks = (0..segment.chunks).map(key).map(KeyRange::single);
+                operations.extend(chunks.map(delete));
+            }
+            unchanged.push(Compare::mod_equals(key.clone(), stored.mod_revision));
+            operations.push(if index.segments.is_empty() {
+                self.inventory.remove(class, batch.revision);
+                delete(KeyRange::single(key))
+            } else {
+                put(key, index.encode_to_vec())
+            });
+            self.state
+                .evict(class, collection.clone(), batch.horizon(), batch.revision);
+        }
+        self.commit_if(unchanged, operations).await
     }
 
     /// Returns the deletes for some of the batches that exceed the settings, and notes in the state
@@ -232,20 +345,7 @@ impl<'a> Recorder<'a> {
             let Some(batch) = batch else { continue };
             operations.push(delete(class.indexes_up_to(batch.revision)));
             operations.push(delete(class.data_range(0, batch.revision)));
-            let stored = self.state;
-            let state = &mut self.state;
-            let (since_ms, elapsed_ms) = match class {
-                Class::Regular => (&mut state.complete_since_ms, &mut state.complete_elapsed_ms),
-                Class::Routine => (&mut state.routine_since_ms, &mut state.routine_elapsed_ms),
-            };
-            // Either time can be from the future. A correction is never stored, because it relies on
-            // the leader's wall clock.
-            if stored.corrected(batch.time_ms, batch.elapsed_ms)
-                > stored.corrected(*since_ms, *elapsed_ms)
-            {
-                *since_ms = batch.time_ms;
-                *elapsed_ms = batch.elapsed_ms;
-            }
+            self.state.drop_until(class, batch.horizon());
         }
         (!operations.is_empty()).then_some(operations)
     }
@@ -266,18 +366,35 @@ impl<'a> Recorder<'a> {
     }
 
     /// Stores the state together with `operations`.
-    async fn commit(&mut self, mut operations: Vec<Op>) -> Result<(), KvError> {
+    async fn commit(&mut self, operations: Vec<Op>) -> Result<(), KvError> {
+        self.commit_if(Vec::new(), operations).await
+    }
+
+    async fn commit_if(
+        &mut self,
+        compare: Vec<Compare>,
+        mut operations: Vec<Op>,
+    ) -> Result<(), KvError> {
         self.state.elapsed_ms = self.clock.elapsed_ms(self.env);
         self.state.stored_at_ms = self.env.now_wall().0;
         self.state.time_ms = self.state.time_ms.min(self.state.stored_at_ms);
         operations.push(put(STATE_KEY.into(), self.state.encode_to_vec()));
-        self.state_revision = self.write(operations).await?;
+        self.state_revision = self.write_if(compare, operations).await?;
         Ok(())
     }
 
     async fn write(&self, operations: Vec<Op>) -> Result<Revision, KvError> {
+        self.write_if(Vec::new(), operations).await
+    }
+
+    async fn write_if(
+        &self,
+        mut compare: Vec<Compare>,
+        operations: Vec<Op>,
+    ) -> Result<Revision, KvError> {
+        compare.push(Compare::mod_equals(STATE_KEY, self.state_revision));
         let txn = Txn {
-            compare: vec![Compare::mod_equals(STATE_KEY, self.state_revision)],
+            compare,
             success: operations,
             failure: Vec::new(),
         };
@@ -285,7 +402,9 @@ impl<'a> Recorder<'a> {
         if response.succeeded {
             Ok(response.revision)
         } else {
-            Err(KvError::Unavailable(format!("{STATE_KEY} has changed")))
+            Err(KvError::Unavailable(format!(
+                "{STATE_KEY} or an index has changed"
+            )))
         }
     }
 }

@@ -1,16 +1,18 @@
 //! How much history is kept, and which batches are dropped to stay within that.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use prost::Message as _;
 
-use super::layout::{BatchIndex, Class};
+use super::layout::{BatchIndex, Class, Collection, Horizon};
 
 /// The approximate cost of a segment's key and index entry. It also bounds the number of batches.
 const SEGMENT_OVERHEAD_BYTES: u64 = 512;
 /// The most batches that one transaction deletes.
 const MAX_DROPPED_BATCHES: usize = 32;
+/// While the history is full, a namespace with more than this part of it loses its changes first.
+const NAMESPACE_SHARE_DIVISOR: u64 = 8;
 
 /// How much object history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +32,13 @@ pub(super) struct StoredBatch {
 }
 
 impl StoredBatch {
+    pub(super) const fn horizon(&self) -> Horizon {
+        Horizon {
+            time_ms: self.time_ms,
+            elapsed_ms: self.elapsed_ms,
+        }
+    }
+
     pub(super) fn of(index: &BatchIndex) -> Self {
         let segments = index.segments.iter();
         let bytes: u64 = segments
@@ -44,17 +53,42 @@ impl StoredBatch {
     }
 }
 
+/// The segments that a collection has to itself.
+#[derive(Default)]
+struct OwnSegments {
+    /// The batch and the size of each, oldest first.
+    segments: VecDeque<(i64, u64)>,
+    bytes: u64,
+}
+
 /// The stored batches of both classes, oldest first.
 #[derive(Default)]
 pub(super) struct Inventory {
     batches: [VecDeque<StoredBatch>; 2],
     bytes: [u64; 2],
+    collections: [BTreeMap<Collection, OwnSegments>; 2],
 }
 
 impl Inventory {
     pub(super) fn push(&mut self, class: Class, batch: StoredBatch) {
         self.batches[class as usize].push_back(batch);
         self.bytes[class as usize] += batch.bytes;
+    }
+
+    /// Notes which collections have a segment of their own in a batch.
+    pub(super) fn add_segments(&mut self, class: Class, index: &BatchIndex) {
+        for segment in &index.segments {
+            let Some(collection) = segment.collection() else {
+                continue;
+            };
+            let own = self.collections[class as usize]
+                .entry(collection)
+                .or_default();
+            let bytes = segment.stored_bytes + SEGMENT_OVERHEAD_BYTES;
+            let position = own.segments.partition_point(|(at, _)| *at < index.revision);
+            own.segments.insert(position, (index.revision, bytes));
+            own.bytes += bytes;
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -88,13 +122,67 @@ impl Inventory {
             let oldest = self.batches[*class as usize].front();
             oldest.is_some_and(|batch| elapsed_ms - batch.elapsed_ms > max_age_ms)
         };
+        let too_large = self.too_large(settings);
+        too_large.or_else(|| Class::ALL.into_iter().find(has_expired))
+    }
+
+    /// Returns the class that must shrink, if the history exceeds its size.
+    fn too_large(&self, settings: &HistorySettings) -> Option<Class> {
         let [regular, routine] = self.bytes;
         if regular + routine <= settings.max_bytes {
-            Class::ALL.into_iter().find(has_expired)
+            None
         } else if routine > settings.max_bytes / 4 {
             Some(Class::Routine)
         } else {
             Some(Class::Regular)
+        }
+    }
+
+    /// Returns the collection that must lose its oldest changes before any whole batch is dropped:
+    /// the largest one of the largest namespace, if that has more than its share.
+    pub(super) fn next_to_evict(&self, settings: &HistorySettings) -> Option<(Class, Collection)> {
+        let class = self.too_large(settings)?;
+        let collections = &self.collections[class as usize];
+        let mut namespaces = BTreeMap::<&str, u64>::new();
+        for (collection, own) in collections {
+            *namespaces.entry(&collection.namespace).or_default() += own.bytes;
+        }
+        let (namespace, bytes) = namespaces.into_iter().max_by_key(|(_, bytes)| *bytes)?;
+        let of_namespace = collections.iter().filter(|(c, _)| c.namespace == namespace);
+        let (largest, _) = of_namespace.max_by_key(|(_, own)| own.bytes)?;
+        (bytes > self.bytes[class as usize] / NAMESPACE_SHARE_DIVISOR)
+            .then(|| (class, largest.clone()))
+    }
+
+    /// Removes a collection's oldest segment while the history is too large, and returns its batch.
+    pub(super) fn evict_oldest(
+        &mut self,
+        settings: &HistorySettings,
+        class: Class,
+        collection: &Collection,
+    ) -> Option<StoredBatch> {
+        self.too_large(settings)?;
+        let collections = &mut self.collections[class as usize];
+        let own = collections.get_mut(collection)?;
+        let (revision, bytes) = own.segments.pop_front()?;
+        own.bytes -= bytes;
+        if own.segments.is_empty() {
+            collections.remove(collection);
+        }
+        let batches = &mut self.batches[class as usize];
+        let position = batches.partition_point(|batch| batch.revision < revision);
+        let batch = batches.get_mut(position)?;
+        batch.bytes -= bytes;
+        self.bytes[class as usize] -= bytes;
+        Some(*batch)
+    }
+
+    /// Removes a batch that has lost all its segments.
+    pub(super) fn remove(&mut self, class: Class, revision: i64) {
+        let batches = &mut self.batches[class as usize];
+        let position = batches.binary_search_by_key(&revision, |batch| batch.revision);
+        if let Some(batch) = position.ok().and_then(|position| batches.remove(position)) {
+            self.bytes[class as usize] -= batch.bytes;
         }
     }
 
@@ -114,6 +202,16 @@ impl Inventory {
             };
             self.bytes[class as usize] -= batch.bytes;
             dropped[class as usize] = Some(batch);
+        }
+        for (collections, batch) in self.collections.iter_mut().zip(dropped) {
+            let Some(batch) = batch else { continue };
+            collections.retain(|_, own| {
+                let count = own
+                    .segments
+                    .partition_point(|(at, _)| *at <= batch.revision);
+                own.bytes -= own.segments.drain(..count).map(|(_, n)| n).sum::<u64>();
+                !own.segments.is_empty()
+            });
         }
         dropped
     }

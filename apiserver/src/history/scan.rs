@@ -11,7 +11,8 @@ use kontiki_registry::status::Status;
 use prost::Message as _;
 
 use super::layout::{
-    self, BatchIndex, Change, Class, Record, ResourceId, STATE_KEY, SegmentIndex, State,
+    self, BatchIndex, Change, Class, Collection, Eviction, Record, ResourceId, STATE_KEY,
+    SegmentIndex, State,
 };
 use super::transcribe::Transcriber;
 use crate::error::Result;
@@ -115,6 +116,39 @@ impl Filter {
         self.before_revision == 0 || revision < self.before_revision
     }
 
+    /// Returns whether a selected change can be among those that an eviction has dropped.
+    fn is_affected_by(&self, eviction: &Eviction) -> bool {
+        let Collection {
+            namespace,
+            group,
+            plural,
+        } = &eviction.collection;
+        let is_in_namespace = self.namespace.is_empty() || self.namespace == *namespace;
+        let is_selected = match &self.resource {
+            Some(resource) => is_in_namespace && (&resource.0, &resource.1) == (group, plural),
+            None => is_in_namespace || (group.is_empty() && plural == "namespaces"),
+        };
+        // Clients ask for the changes before revision 1 to learn only where the history begins.
+        is_selected && eviction.revision > self.after_revision && self.is_before(1)
+    }
+
+    /// Fails if the filter asks for all changes after a revision, and some were dropped. Its reader
+    /// has seen that revision, and relies on the later ones being there, as an undo does.
+    fn check_is_complete(&self, state: &State) -> Result<()> {
+        let is_scoped = self.resource.is_some() || !self.namespace.is_empty();
+        let mut evictions = state.evictions.iter().flat_map(|all| &all.collections);
+        match evictions.find(|eviction| !eviction.is_routine) {
+            Some(eviction) if is_scoped && self.after_revision > 0 && self.since_ms == 0 => {
+                Err(Status::expired(format!(
+                    "the object history lacks changes of {} after revision {}, because they have \
+                     exceeded their share of it: restore a backup instead",
+                    eviction.collection, self.after_revision
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn selects(&self, change: &Change) -> bool {
         let record = &change.record;
         // Only the Namespace itself shows who has deleted all its contents.
@@ -164,7 +198,10 @@ impl<'a> Scan<'a> {
     ) -> Result<Self> {
         let (state, at) = read_state(kv).await?;
         let state = state.ok_or_else(|| not_ready("the leader has not started to record it"))?;
-        let state = layout::decode::<State>(&state)?.as_seen_at(env.now_wall().0);
+        let state = layout::decode::<State>(&state)?
+            .narrowed(|eviction| filter.is_affected_by(eviction))
+            .seen_at(env.now_wall().0);
+        filter.check_is_complete(&state)?;
         let classes = Class::ALL
             .into_iter()
             .filter(|class| filter.with_routine || *class == Class::Regular);
@@ -173,8 +210,8 @@ impl<'a> Scan<'a> {
             filter,
             may_read,
             at,
-            state,
             elapsed_ms: state.elapsed_ms,
+            state,
             tail: None,
             logs: classes.map(|class| Indexes::new(class, at)).collect(),
             position: at.get(),
@@ -309,7 +346,7 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// Returns the records of a segment, oldest first, and their decompressed size.
+/// Returns the records of a segment, and their decompressed size.
 pub(super) async fn read_records(
     kv: &dyn Kv,
     at: Revision,

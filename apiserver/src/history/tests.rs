@@ -65,14 +65,24 @@ impl Server {
             origin: Instant::now(),
             error_ms: error_ms.into(),
         });
-        let recorder = tokio::spawn(recorder::run(kv.clone(), env.clone(), Some(SETTINGS)));
+        let recorder = tokio::spawn(recorder::run(
+            kv.clone(),
+            env.clone(),
+            Some(SETTINGS),
+            Arc::default(),
+        ));
         sleep(MINUTE).await;
         Self { kv, env, recorder }
     }
 
     fn restart(&mut self) {
         self.recorder.abort();
-        let run = recorder::run(self.kv.clone(), self.env.clone(), Some(SETTINGS));
+        let run = recorder::run(
+            self.kv.clone(),
+            self.env.clone(),
+            Some(SETTINGS),
+            Arc::default(),
+        );
         self.recorder = tokio::spawn(run);
     }
 

@@ -72,7 +72,8 @@ impl ApiHandle {
         self.parts.health.is_ready_except(name)
     }
 
-    /// Reports the outside dependencies that are failing now. It waits for none of them.
+    /// Reports the outside dependencies that are failing now, and changes that the object history
+    /// misses. It waits for none of them.
     pub fn problems(&self) -> Vec<Problem> {
         let Parts {
             security,
@@ -89,6 +90,7 @@ impl ApiHandle {
         );
         problems.extend(security.authorizers.problems());
         problems.extend(security.keyring.problems());
+        problems.extend(self.parts.recorder_health.problem(env.now_mono()));
         problems.extend(security.audit.iter().flat_map(|audit| audit.problems()));
         if !security.is_sandbox {
             problems.extend(egress.webhook_health.problems(env.now_mono()));

@@ -35,6 +35,7 @@ use crate::grpc::GrpcApi;
 use crate::grpc::rest_bridge::RestBridge;
 use crate::grpc::router::GrpcRouter;
 use crate::history::History;
+use crate::history::health::RecorderHealth;
 use crate::history::retention::HistorySettings;
 use crate::memory::allowance::Exhaustion;
 use crate::metrics::Metrics;
@@ -65,6 +66,7 @@ pub(super) struct Parts {
     pub(super) aggregator: Arc<Aggregator>,
     pub(super) verbs: Arc<Verbs>,
     pub(super) history_settings: Option<HistorySettings>,
+    pub(super) recorder_health: Arc<RecorderHealth>,
     history: Arc<History>,
     pub(super) health: Arc<Health>,
     metrics: Arc<Metrics>,
@@ -178,6 +180,7 @@ impl Parts {
             aggregator,
             history: Arc::new(History::new(verbs.clone())),
             history_settings: config.history,
+            recorder_health: Arc::default(),
             verbs,
             health,
             metrics,

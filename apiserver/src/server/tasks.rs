@@ -77,7 +77,12 @@ fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         ctx: ctx(),
         issuer: parts.issuer.clone(),
     };
-    let history = recorder::run(storage.kv.clone(), env.clone(), parts.history_settings);
+    let history = recorder::run(
+        storage.kv.clone(),
+        env.clone(),
+        parts.history_settings,
+        parts.recorder_health.clone(),
+    );
     let admission = parts.verbs.admission.dynamic.clone();
     let webhook_probe = webhook_probe::run(
         ctx(),

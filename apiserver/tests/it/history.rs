@@ -737,3 +737,83 @@ async fn history_of_one_object_can_be_forgotten() {
         changed["data"]
     );
 }
+
+/// Creates `namespace` with a Secret, and returns the Secret's path.
+async fn create_secret_in(server: &Server, namespace: &str, bytes: usize) -> String {
+    let object = json!({"metadata": {"name": namespace}});
+    server.must_create("/api/v1/namespaces", object).await;
+    let path = format!("/api/v1/namespaces/{namespace}/secrets");
+    let secret = json!({"metadata": {"name": "a"}, "data": {"k": "A".repeat(bytes)}});
+    server.must_create(&path, secret).await;
+    format!("{path}/a")
+}
+
+async fn relabel(server: &Server, path: &str, value: usize) -> Value {
+    let patch = json!({"metadata": {"labels": {"n": value.to_string()}}});
+    let (code, object) = server.merge_patch(path, &patch).await;
+    assert_eq!(code, 200, "{object}");
+    object
+}
+
+#[tokio::test]
+async fn namespace_that_fills_the_history_loses_only_its_own_changes() {
+    let kv = LocalKv::new();
+    let settings = HistorySettings {
+        max_bytes: 3 << 20,
+        ..A_DAY
+    };
+    let server = start(&kv, settings).await;
+    let quiet = create_secret_in(&server, "quiet", 8).await;
+    let busy = create_secret_in(&server, "busy", 500_000).await;
+    let start = now().await;
+    let first = rv(&relabel(&server, &quiet, 0).await);
+    for n in 0..4 {
+        relabel(&server, &busy, n).await;
+    }
+    let changes = async |path: &str| {
+        let changes = server.get(&format!("{path}?history=true")).await;
+        column(changes, "/type")
+    };
+    eventually("the oldest changes are dropped", async || {
+        !changes(&busy).await.to_string().contains("ADDED")
+    })
+    .await;
+    assert_eq!(changes(&busy).await[0], "MODIFIED", "the newest ones stay");
+    assert_eq!(changes(&quiet).await, json!(["MODIFIED", "ADDED"]));
+
+    let at_start = async |path: &str| server.get(&format!("{path}?historyAt={start}")).await;
+    let (code, earlier) = at_start(&quiet).await;
+    assert_eq!((code, &earlier["metadata"]["labels"]), (200, &Value::Null));
+    assert_eq!(at_start("/api/v1/configmaps").await.0, 200);
+    for incomplete in [&busy, "/api/v1/secrets"] {
+        assert_rejected(at_start(incomplete).await, 410, "history begins at");
+    }
+    let after_first = format!("/history?namespace=busy&afterRevision={first}");
+    assert_rejected(server.get(&after_first).await, 410, "exceeded their share");
+}
+
+#[tokio::test]
+async fn object_that_changes_in_a_loop_is_left_out_and_reported() {
+    let kv = LocalKv::new();
+    let server = start(&kv, A_DAY).await;
+    let quiet = create_secret_in(&server, "quiet", 8).await;
+    let busy = create_secret_in(&server, "busy", 500_000).await;
+    let mut updates = 0..;
+    eventually("the loop is reported", async || {
+        relabel(&server, &busy, updates.next().unwrap()).await;
+        let mut problems = server.handle.problems().into_iter();
+        problems.any(|problem| problem.description.contains("secrets in namespace busy"))
+    })
+    .await;
+    let start = now().await;
+    relabel(&server, &quiet, 0).await;
+    for n in updates.take(3) {
+        relabel(&server, &busy, n).await;
+    }
+    let at_start = async |path: &str| server.get(&format!("{path}?historyAt={start}")).await.0;
+    eventually("the past of the busy Secret is unknown", async || {
+        at_start(&busy).await == 410
+    })
+    .await;
+    assert_eq!(at_start(&quiet).await, 200);
+}
