@@ -88,6 +88,7 @@ pub use server::local::{ConnectionClosed, LocalConnection, LocalConnector};
 pub use server::scope::Scope;
 pub use server::security::{SecurityConfig, SecuritySettings};
 pub use server::tls::TlsConfig;
+pub use storage::cache::capacity::ObjectLimits;
 pub use storage::encryption::ca_keys::CaKeyCipher;
 pub use storage::encryption::cluster_keys::ClusterKeys;
 pub use storage::encryption::providers::KeyNames;

@@ -312,8 +312,9 @@ impl NodeAuthorizer {
             self.related_type(kind),
         ] {
             self.storage
-                .ensure_cache(&resource_type)
+                .ensure_changes(&resource_type)
                 .await
+                .filter(|_| self.storage.watch_cache.is_synced(&resource_type))
                 .ok_or_else(not_synced)?;
         }
         if !self

@@ -38,7 +38,7 @@ pub(crate) async fn run_controller<F: Future<Output = Result<()>>>(
         for (group, plural) in kinds {
             changes.extend(
                 ctx.storage
-                    .ensure_cache(&ctx.storage.builtin_type(group, "v1", plural))
+                    .ensure_changes(&ctx.storage.builtin_type(group, "v1", plural))
                     .await
                     .map(|cache| cache.subscribe()),
             );

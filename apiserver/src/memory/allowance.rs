@@ -32,8 +32,22 @@ pub struct MemoryAllowance {
 pub struct MemoryUsage {
     /// Cached objects of all resource types that have been listed or watched, in all encodings.
     pub object_bytes: usize,
+    /// What the other objects will take when somebody lists or watches them.
+    pub unloaded_bytes: usize,
     /// Recent watch events in the cache.
     pub event_bytes: usize,
+}
+
+/// Turns the verdict on a create into that on an update.
+pub(crate) fn unless_same_size(verdict: Result<()>, old: &Value, new: &Value) -> Result<()> {
+    let steps = |object| estimate::of_value(object) / GROWTH_STEP_BYTES;
+    verdict.or_else(|error| {
+        if steps(new) > steps(old) {
+            Err(error)
+        } else {
+            Ok(())
+        }
+    })
 }
 
 /// Whether objects have filled the server's memory, or a namespace's share of it.
@@ -60,14 +74,7 @@ impl Exhaustion {
         old: &Value,
         new: &Value,
     ) -> Result<()> {
-        let steps = |object| estimate::of_value(object) / GROWTH_STEP_BYTES;
-        self.check(resource_type, namespace).or_else(|error| {
-            if steps(new) > steps(old) {
-                Err(error)
-            } else {
-                Ok(())
-            }
-        })
+        unless_same_size(self.check(resource_type, namespace), old, new)
     }
 
     /// Fails while memory is exhausted. Called before an object is created.

@@ -313,6 +313,13 @@ pub(crate) fn hold_until_sent(bytes: usize) {
     }
 }
 
+/// Stops counting what [`hold_until_sent`] has counted, for a request that has dropped it.
+pub(crate) fn release_held() {
+    if let Some(meter) = Meter::current() {
+        meter.held.lock().clear();
+    }
+}
+
 /// While this exists, the request fails instead of waiting for memory. For a request that holds a
 /// lock, which those that have the memory may be waiting for.
 pub(crate) struct NoWaiting(Option<Arc<Meter>>);

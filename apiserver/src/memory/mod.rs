@@ -21,5 +21,5 @@ pub(crate) mod response;
 pub(crate) use kontiki_proto::memory::{Charge, Demand};
 pub(crate) use meter::{
     Meter, NoWaiting, Reservation, hold, hold_until_sent, keep, keep_for_long, leave_worker,
-    refusal_status, release, reserve_for_response, scoped,
+    refusal_status, release, release_held, reserve_for_response, scoped,
 };

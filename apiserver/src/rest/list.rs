@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::Response;
 use kontiki_registry::printers::{IncludeObject, RowPrinter};
 use kontiki_registry::resource_type::ResourceType;
@@ -28,6 +28,7 @@ use crate::storage::list::ListPage;
 use crate::storage::versions::{
     bytes_to_serve, is_served_as_stored, served_bytes, to_served_version,
 };
+use crate::verbs::pages::Pages;
 
 /// Approximate size of the objects in one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -40,6 +41,8 @@ struct ListEncoder {
     protobuf: Option<ProtobufList>,
     meta: Value,
     items: Vec<Arc<CachedObject>>,
+    /// Whether the response has other objects before `items`.
+    is_continued: bool,
 }
 
 /// Builds the response for a list in the negotiated format.
@@ -48,6 +51,17 @@ pub(super) async fn list_response(
     format: ResponseFormat,
     render: RenderOptions,
     page: ListPage,
+) -> Result<Response<Body>> {
+    paged_response(resource_type, format, render, page, None).await
+}
+
+/// Like [`list_response`], for a list that goes on with the pages in `rest`.
+pub(super) async fn paged_response(
+    resource_type: Arc<ResourceType>,
+    format: ResponseFormat,
+    render: RenderOptions,
+    page: ListPage,
+    rest: Option<Pages>,
 ) -> Result<Response<Body>> {
     if let View::PartialMetadata(_) = format.view {
         return Err(view_mismatch_error(
@@ -67,33 +81,27 @@ pub(super) async fn list_response(
         protobuf,
         meta: list_meta(&page),
         items: page.items,
+        is_continued: false,
     };
-    let chunks = split_into_chunks(&list.items);
-    if chunks.len() <= 1 {
+    if rest.is_none() && split_into_chunks(&list.items).len() <= 1 {
         return list.short_response().await;
     }
+    let list = Arc::new(list);
     // A protobuf envelope starts with its total length. To save memory, the chunks are assembled
     // twice instead of being kept.
     let mut items_bytes = 0;
-    for chunk in chunks.iter().filter(|_| list.protobuf.is_some()) {
-        items_bytes += list.encode_in_turn(chunk.clone()).await?.len();
-        memory::release();
+    if list.protobuf.is_some() {
+        let mut chunks = Box::pin(encode_all(list.clone(), rest.clone()));
+        while let Some(chunk) = chunks.try_next().await? {
+            items_bytes += chunk.len();
+            memory::release();
+        }
     }
     let (prefix, suffix) = list.encode_prefix_and_suffix(items_bytes)?;
-    let is_large = list
-        .items
-        .iter()
-        .map(|object| object.json_len())
-        .sum::<usize>()
-        > compress::THRESHOLD_BYTES;
-    let list = Arc::new(list);
-    let encoded_chunks = stream::iter(chunks).then(move |chunk| {
-        let list = list.clone();
-        async move {
-            let encoded = list.encode_in_turn(chunk).await;
-            encoded.map_err(|status| std::io::Error::other(status.message))
-        }
-    });
+    let first_bytes: usize = list.items.iter().map(|object| object.json_len()).sum();
+    let is_large = first_bytes > compress::THRESHOLD_BYTES;
+    let encoded_chunks =
+        encode_all(list, rest).map_err(|status| std::io::Error::other(status.message));
     let body = stream::iter([Ok(prefix)])
         .chain(encoded_chunks)
         .chain(stream::iter([Ok(suffix)]));
@@ -102,6 +110,31 @@ pub(super) async fn list_response(
         response.extensions_mut().insert(Compressible);
     }
     Ok(response)
+}
+
+/// Encodes the objects of `first`, and then those of `rest`.
+fn encode_all(first: Arc<ListEncoder>, rest: Option<Pages>) -> impl Stream<Item = Result<Bytes>> {
+    let chunks = split_into_chunks(&first.items).into_iter();
+    let state = (first, chunks, rest);
+    stream::try_unfold(state, |(mut list, mut chunks, mut rest)| async move {
+        loop {
+            if let Some(chunk) = chunks.next() {
+                let encoded = list.encode_in_turn(chunk).await?;
+                return Ok(Some((encoded, (list, chunks, rest))));
+            }
+            let Some(pages) = &mut rest else {
+                return Ok(None);
+            };
+            let mut next = list.successor();
+            drop(list);
+            let Some(items) = pages.next().await? else {
+                return Ok(None);
+            };
+            chunks = split_into_chunks(&items).into_iter();
+            next.items = items;
+            list = Arc::new(next);
+        }
+    })
 }
 
 fn list_meta(page: &ListPage) -> Value {
@@ -163,6 +196,20 @@ fn write_row(
 }
 
 impl ListEncoder {
+    /// Returns the encoder for the next page, without its objects.
+    fn successor(&self) -> Self {
+        let budget = &self.render.encoding_budget;
+        Self {
+            resource_type: self.resource_type.clone(),
+            format: self.format,
+            render: self.render.clone(),
+            protobuf: ProtobufList::new(&self.resource_type, self.format, budget),
+            meta: self.meta.clone(),
+            items: Vec::new(),
+            is_continued: self.is_continued || !self.items.is_empty(),
+        }
+    }
+
     /// Builds the response for a list that fits into one chunk.
     async fn short_response(&self) -> Result<Response<Body>> {
         let all = 0..self.items.len();
@@ -283,7 +330,7 @@ impl ListEncoder {
         if let Some(protobuf) = &self.protobuf {
             return protobuf.encode_items(&self.items[chunk]);
         }
-        let skip_bytes = usize::from(chunk.start == 0 && !chunk.is_empty());
+        let skip_bytes = usize::from(!self.is_continued && chunk.start == 0 && !chunk.is_empty());
         if self.format == ResponseFormat::default() {
             return Ok(self.encode_cached_json(chunk).slice(skip_bytes..));
         }

@@ -125,8 +125,9 @@ async fn serve_collection(request: &mut RestRequest) -> Result<Response<Body>> {
             verbs
                 .check_list_revision(&request.user, "list", &list_request)
                 .await?;
-            let page = verbs.list_for_watch(&list_request).await?;
-            list::list_response(request.resource_type.clone(), format, render, page).await
+            let (page, rest) = verbs.list_in_pages(&list_request).await?;
+            let resource_type = request.resource_type.clone();
+            list::paged_response(resource_type, format, render, page, rest).await
         }
         "POST" if !request.resource_type.is_stored() => {
             require_verb(&request.resource_type, Verb::Create)?;

@@ -24,6 +24,7 @@ use crate::egress::tunnels::TunnelRelay;
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::memory::allowance::{MemoryAllowance, MemoryUsage};
+use crate::storage::cache::capacity::ObjectLimits;
 use crate::storage::encryption::providers::KeyNames;
 
 /// Returns the JSON of one version of a cached object, which may be stored compressed.
@@ -197,6 +198,28 @@ impl ApiHandle {
         self.parts.verbs.exhaustion.set(allowance.exhausted);
     }
 
+    /// Limits the memory for objects. Call this periodically, and run [`Self::count_objects`].
+    pub fn set_object_limits(&self, limits: ObjectLimits) {
+        self.parts.storage.watch_cache.set_object_limits(limits);
+    }
+
+    /// Counts the stored objects toward the limits, until the store stops. Without this, only those
+    /// count that have been listed or watched.
+    pub async fn count_objects(&self) {
+        let kv = &*self.parts.encrypted_store.inner;
+        self.parts.storage.watch_cache.count_objects(kv).await;
+    }
+
+    /// Returns whether the objects exceed [`ObjectLimits::write_bytes`].
+    pub fn has_too_many_objects(&self) -> bool {
+        self.parts.storage.watch_cache.is_full()
+    }
+
+    /// Reports that the objects are near their limits, or beyond them.
+    pub fn object_memory_problem(&self) -> Option<Problem> {
+        self.parts.storage.watch_cache.capacity_problem()
+    }
+
     /// Sets the namespaces in which creating or enlarging workloads fails for lack of memory.
     pub fn set_full_namespaces(&self, namespaces: Vec<String>) {
         self.parts.verbs.exhaustion.set_full_namespaces(namespaces);
@@ -208,9 +231,11 @@ impl ApiHandle {
     }
 
     pub fn memory_usage(&self) -> MemoryUsage {
-        let (object_bytes, event_bytes) = self.parts.storage.watch_cache.memory_usage();
+        let watch_cache = &self.parts.storage.watch_cache;
+        let (object_bytes, event_bytes) = watch_cache.memory_usage();
         MemoryUsage {
             object_bytes,
+            unloaded_bytes: watch_cache.unloaded_bytes(),
             event_bytes,
         }
     }

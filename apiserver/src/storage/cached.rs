@@ -1,13 +1,14 @@
-//! Reads of built-in resources that only the watch cache answers. They can be slightly stale.
+//! Reads of built-in resources that the watch cache answers. They can be slightly stale.
 
 use std::sync::Arc;
 
-use kontiki_base::Code;
+use kontiki_base::{Code, Revision};
 use kontiki_registry::status::Status;
 use kontiki_tree::Value;
 
 use super::cache::change::CachedObject;
 use super::cache::resource::ResourceCache;
+use super::list::{ListRequest, Selection};
 use super::store::Storage;
 use crate::error::Result;
 
@@ -34,6 +35,19 @@ impl Storage {
         plural: &str,
         namespace: Option<&str>,
     ) -> Result<Vec<Arc<CachedObject>>> {
+        let resource_type = self.builtin_type(group, "v1", plural);
+        if let Some(namespace) = namespace
+            && self.watch_cache.is_oversized(&resource_type)
+        {
+            let request = ListRequest {
+                selection: Selection::all(&resource_type, namespace),
+                revision: Some(Revision::ZERO),
+                version_match: None,
+                limit: 0,
+                continue_token: None,
+            };
+            return Ok(Box::pin(self.list_page(&request)).await?.items);
+        }
         let cache = self.ready_cache(group, plural).await?;
         let prefix = cache.resource_type.storage_prefix(namespace);
         cache.check_decodable(prefix.as_bytes())?;

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use kontiki_base::kv::{Event, EventKind, KeyValue, KvError, WatchMsg, WatchReq, WatchStream};
+use kontiki_base::kv::{KvError, WatchMsg, WatchReq, WatchStream};
 use kontiki_base::{KeyRange, Revision};
 
-use super::cache::change::{Change, EventType};
-use super::cache::resource::decode_kv;
+use super::cache::change::Change;
+use super::cache::resource::event_to_change;
 use super::list::Selection;
 use super::store::Storage;
 use crate::memory::{self, Charge};
@@ -101,29 +101,4 @@ pub(crate) fn batch_bytes(changes: &[Arc<Change>]) -> usize {
         .iter()
         .map(|change| change.memory_bytes() + new_state(change))
         .sum()
-}
-
-/// Converts a store event to a change. An object's previous state is compacted one revision before
-/// the event itself. A deletion cannot be reported without that state, so the history then counts
-/// as compacted. So does the write of an undecodable value, which only a list can report.
-fn event_to_change(event: &Event) -> Result<Arc<Change>, KvError> {
-    let is_create =
-        event.kind == EventKind::Put && event.kv.create_revision == event.kv.mod_revision;
-    let must_relist = || KvError::Compacted {
-        compact: event.kv.mod_revision,
-    };
-    if event.prev.is_none() && !is_create {
-        return Err(must_relist());
-    }
-    let decode = |kv: &KeyValue| decode_kv(kv, EventType::Added).map(Arc::new);
-    let new = if event.kind == EventKind::Put {
-        Some(decode(&event.kv).ok_or_else(must_relist)?)
-    } else {
-        None
-    };
-    Ok(Arc::new(Change::new(
-        event.kv.mod_revision,
-        event.prev.as_ref().and_then(decode),
-        new,
-    )))
 }

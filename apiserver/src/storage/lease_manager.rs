@@ -17,6 +17,12 @@ const LEASE_REUSE_PERIOD: Duration = Duration::from_secs(60);
 /// Bounds the number of keys that are deleted at once when a lease expires.
 const MAX_KEYS_PER_LEASE: usize = 1_000;
 
+/// Returns as how many keys a value counts. A watcher reads all objects of an expired lease at once,
+/// so they must stay within a few megabytes.
+pub(crate) fn key_count(value: &[u8]) -> usize {
+    value.len().div_ceil(8 << 10).max(1)
+}
+
 /// A lease that new keys can still be attached to.
 #[derive(Debug)]
 struct SharedLease {

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use bytes::Bytes;
 use kontiki_base::kv::{Consistency, KvError, RangeReq};
 use kontiki_base::{Code, KeyRange, Revision, limits, mutant};
+use kontiki_proto::memory::Refusal;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::selector::{FieldSelector, LabelSelector};
 use kontiki_registry::status::Status;
@@ -18,12 +19,14 @@ use super::cache::change::CachedObject;
 use super::cache::index::IndexValue;
 use super::cache::resource::ResourceCache;
 use super::cache::resource::Scope;
-use super::cache::{FIRST_PAGE_OBJECTS, MAX_PAGE_OBJECTS, key_after, next_page_limit};
+use super::cache::{
+    FIRST_PAGE_OBJECTS, MAX_PAGE_OBJECTS, TARGET_PAGE_BYTES, key_after, next_page_limit,
+};
 use super::store::{CACHE_SYNC_TIMEOUT, Storage};
 use super::undecodable::list_error;
 use super::versions::{is_served_as_stored, to_served_version};
 use crate::error::Result;
-use crate::memory::{self, Demand, Reservation};
+use crate::memory::{self, Demand, Reservation, refusal_status};
 use crate::util::env::EnvExt as _;
 use crate::util::go_json::go_json_error;
 
@@ -394,6 +397,12 @@ impl Storage {
         }
     }
 
+    /// Returns whether a list will read this resource from the store, without loading its cache.
+    pub(crate) fn lists_from_store(&self, resource_type: &ResourceType) -> bool {
+        self.watch_cache.get_ready(resource_type).is_none()
+            && (is_event(resource_type) || self.watch_cache.is_oversized(resource_type))
+    }
+
     /// Returns the cache that serves a list. Only a watch loads the cache of Events, which can
     /// outnumber all other objects. kube-apiserver never caches them.
     async fn cache_for_list(
@@ -405,7 +414,7 @@ impl Storage {
         let reads_all_objects = selection.namespace.is_empty()
             && selection.single_key().is_none()
             && (limit == 0 || !selection.is_unfiltered());
-        if resource_type.key_prefix == "/registry/events" {
+        if is_event(resource_type) {
             self.watch_cache.get_ready(resource_type)
         } else if reads_all_objects {
             // The store would take as long as the cache needs to load, and slow that down.
@@ -474,7 +483,8 @@ impl Storage {
         Ok((revision, objects))
     }
 
-    /// Reads pages from the store at one revision until `limit` objects match.
+    /// Reads pages from the store at one revision until `limit` objects match. With a limit, it
+    /// returns fewer if they are large.
     async fn list_from_store(
         &self,
         selection: &Selection,
@@ -482,13 +492,16 @@ impl Storage {
         token: Option<&ContinueToken>,
         limit: usize,
     ) -> Result<ListPage> {
-        let full_range = KeyRange::prefix(selection.key_prefix());
+        let mut range = KeyRange::prefix(selection.key_prefix());
+        if let Some(token) = token {
+            range.start = token.start_key(selection);
+        }
+        if let Some(key) = selection.single_key().filter(|key| *key >= range.start) {
+            range = KeyRange::single(key);
+        }
         let mut request = RangeReq {
             at,
-            ..RangeReq::new(KeyRange {
-                start: token.map_or(full_range.start, |token| token.start_key(selection)),
-                end: full_range.end,
-            })
+            ..RangeReq::new(range)
         };
         request.consistency = if at == Revision::ZERO {
             Consistency::Linearizable
@@ -505,7 +518,19 @@ impl Storage {
         let reservation = Reservation::begin();
         // The size of the items that the watch cache does not share.
         let mut own_bytes = 0;
+        let is_full = |items: usize, own_bytes: usize| {
+            limit > 0 && (items == limit || own_bytes >= TARGET_PAGE_BYTES)
+        };
+        let max_bytes = self.watch_cache.max_list_bytes();
+        let reads_all = limit == 0 && unfiltered && selection.namespace.is_empty();
+        let least_bytes = match (&cache, token) {
+            (None, None) if reads_all => self.watch_cache.needed_bytes(&selection.resource_type),
+            _ => 0,
+        };
         loop {
+            if limit == 0 && own_bytes.max(least_bytes) > max_bytes {
+                return Err(refusal_status(Refusal::TooLarge(max_bytes)));
+            }
             reservation
                 .grow_to(own_bytes + PAGE_READ_BYTES, Demand::Exact)
                 .await?;
@@ -526,7 +551,7 @@ impl Storage {
                 count = usize::try_from(response.count).ok();
             }
             for kv in response.kvs {
-                if limit > 0 && items.len() == limit {
+                if is_full(items.len(), own_bytes) {
                     // The limit was reached within this page. Continue after the last object that
                     // was returned.
                     last_key = items.last().map(|o| o.key.clone());
@@ -560,7 +585,7 @@ impl Storage {
             if last_key.is_some() || !response.more {
                 break;
             }
-            if limit > 0 && items.len() == limit {
+            if is_full(items.len(), own_bytes) {
                 last_key = items.last().map(|o| o.key.clone());
                 break;
             }
@@ -639,6 +664,10 @@ impl Storage {
             Err(error) => Err(error.into()),
         }
     }
+}
+
+fn is_event(resource_type: &ResourceType) -> bool {
+    resource_type.key_prefix == "/registry/events"
 }
 
 fn token_after(

@@ -23,7 +23,7 @@ pub(crate) mod get;
 pub(crate) mod history;
 pub(crate) mod key_write;
 pub(crate) mod keys;
-mod lease_manager;
+pub(crate) mod lease_manager;
 pub(crate) mod list;
 pub(crate) mod migrations;
 pub(crate) mod resources;

@@ -90,13 +90,24 @@ impl Storage {
     }
 
     /// Returns the watch cache of a resource type, and loads it if necessary. `None` if it is not
-    /// ready within [`CACHE_SYNC_TIMEOUT`].
+    /// ready within [`CACHE_SYNC_TIMEOUT`], or if the objects do not fit.
     pub(crate) async fn ensure_cache(
         &self,
         resource_type: &Arc<ResourceType>,
     ) -> Option<Arc<ResourceCache>> {
         self.watch_cache
             .get_or_load(resource_type, CACHE_SYNC_TIMEOUT)
+            .await
+    }
+
+    /// Like [`Self::ensure_cache`], for those who can do with only the recent changes of a resource
+    /// whose objects do not fit.
+    pub(crate) async fn ensure_changes(
+        &self,
+        resource_type: &Arc<ResourceType>,
+    ) -> Option<Arc<ResourceCache>> {
+        self.watch_cache
+            .get_or_load_changes(resource_type, CACHE_SYNC_TIMEOUT)
             .await
     }
 

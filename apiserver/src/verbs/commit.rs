@@ -16,6 +16,7 @@ use crate::error::Result;
 use crate::request::idempotency::IdempotencyKey;
 use crate::request::options::WriteOptions;
 use crate::storage::key_write::{KeyOp, KeyWrite};
+use crate::storage::lease_manager::key_count;
 use crate::storage::versions::is_storage_version;
 use crate::storage::writer::{self, Writer};
 use crate::storage::{Target, codec};
@@ -293,13 +294,17 @@ impl Verbs {
     }
 
     /// Returns the lease for a key that must live for this many seconds.
-    async fn lease_for(&self, ttl: Option<u32>) -> std::result::Result<LeaseId, KvError> {
-        let Some(seconds) = ttl else {
+    async fn lease_for(
+        &self,
+        write: &KeyWrite,
+        ttl: Option<u32>,
+    ) -> std::result::Result<LeaseId, KvError> {
+        let (Some(seconds), KeyOp::Put(value)) = (ttl, &write.op) else {
             return Ok(LeaseId::ZERO);
         };
         let leases = &self.storage.leases;
         leases
-            .get_or_grant(&*self.storage.kv, &*self.env, seconds, 1)
+            .get_or_grant(&*self.storage.kv, &*self.env, seconds, key_count(value))
             .await
     }
 
@@ -318,8 +323,7 @@ impl Verbs {
         for prepared in writes {
             // Every write of an object with a TTL restarts the TTL.
             let ttl = prepared.target.resource_type.strategy.ttl_seconds;
-            let ttl = ttl.filter(|_| matches!(prepared.write.op, KeyOp::Put(_)));
-            builder.add(&prepared.write, self.lease_for(ttl).await?);
+            builder.add(&prepared.write, self.lease_for(&prepared.write, ttl).await?);
             for write in &prepared.extra_writes {
                 builder.add(write, LeaseId::ZERO);
             }
@@ -333,7 +337,8 @@ impl Verbs {
         }
         if bookkeeping == Bookkeeping::Include {
             if let Some(record) = &record {
-                builder.add(record, self.lease_for(Some(RECORD_TTL_SECONDS)).await?);
+                let lease = self.lease_for(record, Some(RECORD_TTL_SECONDS)).await?;
+                builder.add(record, lease);
             }
             builder.operations.extend(self.writer_op(writes, options));
         } else if let Some(record) = &record {

@@ -110,6 +110,8 @@ impl Verbs {
             ..
         } = &new.target;
         self.exhaustion.check(resource_type, namespace)?;
+        let watch_cache = &self.storage.watch_cache;
+        watch_cache.check_write(resource_type, namespace)?;
         let mut object = new.body.clone();
         let decision =
             write_preconditions::decide_write(resource_type, WriteVerb::Create, &object, None)?;

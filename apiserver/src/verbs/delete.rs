@@ -17,6 +17,7 @@ use crate::error::Result;
 use crate::memory;
 use crate::request::options::WriteOptions;
 use crate::request::user::server_user;
+use crate::storage::cache::TARGET_PAGE_BYTES;
 use crate::storage::get::LiveObject;
 use crate::storage::key_write::{KeyOp, KeyWrite};
 use crate::storage::list::{
@@ -170,7 +171,7 @@ impl Verbs {
 
     /// Deletes the objects of a list one by one, and skips those that no longer exist. As in
     /// Kubernetes, returns the deleted objects as they were listed. They share their memory with
-    /// the watch cache.
+    /// the watch cache. Of a long list that is not cached, the later objects have only their names.
     ///
     /// With an idempotency key, every attempt deletes and returns the objects that existed when the
     /// key was recorded.
@@ -199,8 +200,17 @@ impl Verbs {
             }
         }
         let options = &options.without_idempotency();
+        let mut deleted_bytes = 0;
+        let mut is_shared = true;
         loop {
             let list = self.list(&page_request).await?;
+            // A cache that is loaded meanwhile does not share the earlier pages.
+            is_shared &= self
+                .storage
+                .watch_cache
+                .get_ready(&request.selection.resource_type)
+                .is_some();
+            let keeps_names_only = !is_shared && deleted_bytes >= TARGET_PAGE_BYTES;
             for object in &list.items {
                 let Some(key) = request
                     .selection
@@ -223,7 +233,11 @@ impl Verbs {
                         .await
                 });
                 match memory::scoped(deleting).await {
-                    Ok(()) => deleted.push(object.clone()),
+                    Ok(()) if keeps_names_only => deleted.extend(object.identity().map(Arc::new)),
+                    Ok(()) => {
+                        deleted_bytes += object.json_len();
+                        deleted.push(object.clone());
+                    }
                     Err(status) if status.code == Code::NotFound => {}
                     Err(status) => return Err(status),
                 }
@@ -235,6 +249,9 @@ impl Verbs {
                     continue_token: None,
                     remaining: None,
                 });
+            }
+            if keeps_names_only {
+                memory::release_held();
             }
             // Do not let the token expire: all pages must come from the first page's revision,
             // however long the deletion takes.
@@ -287,13 +304,16 @@ impl Verbs {
         options: &WriteOptions,
     ) -> Result<bool> {
         let request = list_all_request(resource_type, namespace);
-        let remaining = self.list(&request).await?.items;
-        if remaining.is_empty() {
+        let any = ListRequest {
+            limit: 1,
+            ..request.clone()
+        };
+        if self.list(&any).await?.items.is_empty() {
             return Ok(true);
         }
         let delete_options = DeleteOptions::default();
         self.delete_collection(&server_user(), &request, &delete_options, options)
             .await?;
-        Ok(self.list(&request).await?.items.is_empty())
+        Ok(self.list(&any).await?.items.is_empty())
     }
 }

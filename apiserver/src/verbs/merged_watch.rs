@@ -140,7 +140,7 @@ impl MergedWatch {
 
     async fn next_batch(&mut self) -> Result<Option<Vec<MergedItem>>> {
         for (index, source) in self.sources.iter_mut().enumerate() {
-            if let Some(items) = source.watch.take_initial_batch() {
+            if let Some(items) = source.watch.next_initial_batch().await? {
                 return Ok(Some(items.into_iter().map(|item| (index, item)).collect()));
             }
         }

@@ -7,7 +7,7 @@
 //! returned.
 //!
 //! - `state`: [`Verbs`] and the parts that it uses.
-//! - `read`: get and list.
+//! - `read`, `pages`: get and list, and lists that are too large for memory.
 //! - `watch`, `resume`: watch, and the revisions from which a watch can resume.
 //! - `merged_watch`: one watch of several resources.
 //! - `past_revisions`, `recent_revisions`: which revisions a user may read.
@@ -24,6 +24,7 @@ pub(crate) mod create;
 mod delete;
 mod idempotency;
 pub(crate) mod merged_watch;
+pub(crate) mod pages;
 mod past_revisions;
 mod patch;
 mod quota;

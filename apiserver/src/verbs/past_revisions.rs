@@ -100,7 +100,7 @@ impl Verbs {
                 return Ok(Some(now));
             }
         }
-        let cache = self.storage.ensure_cache(&selection.resource_type).await;
+        let cache = self.storage.ensure_changes(&selection.resource_type).await;
         // A watch that resumes from a revision with several changes receives those again.
         let first = cache
             .filter(|cache| cache.last_shared() < revision || cache.is_unshared(revision))

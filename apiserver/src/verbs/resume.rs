@@ -28,7 +28,7 @@ const ADVANCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Verbs {
     /// Lists objects for a client that may then watch from the list's resourceVersion.
-    pub(crate) async fn list_for_watch(&self, request: &ListRequest) -> Result<ListPage> {
+    pub(super) async fn list_for_watch(&self, request: &ListRequest) -> Result<ListPage> {
         let list = self.list(request).await?;
         let revision_is_fixed = request.continue_token.is_some()
             || request.version_match == Some(ResourceVersionMatch::Exact);
@@ -55,7 +55,7 @@ impl Verbs {
         let is_shared = self
             .storage
             .watch_cache
-            .get_ready(resource_type)
+            .get_changes(resource_type)
             .is_some_and(|cache| cache.last_shared() == revision);
         if !is_shared || !self.storage.kv.status().has_leader {
             return false;

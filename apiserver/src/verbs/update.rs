@@ -20,6 +20,7 @@ use crate::admission::inputs::AdmissionInputs;
 use crate::admission::object_checks::check_identity;
 use crate::authz::AccessDetails;
 use crate::error::Result;
+use crate::memory::allowance::unless_same_size;
 use crate::memory::objects;
 use crate::request::options::WriteOptions;
 use crate::storage::Target;
@@ -90,6 +91,12 @@ impl<'a> DerivedUpdate<'a> {
             update: Update::internal(target, update_fn),
         }
     }
+}
+
+/// Returns whether the user is a server or a node, whose status updates must always be possible.
+fn is_cluster_component(user: &User) -> bool {
+    let is_server = user.name.starts_with("kontiki:") || user.name.starts_with("system:");
+    user.node_name().is_some() || (is_server && user.in_group("system:masters"))
 }
 
 impl Verbs {
@@ -266,6 +273,11 @@ impl Verbs {
         if !user.in_group("system:masters") && user.node_name().is_none() {
             self.exhaustion
                 .check_growth(resource_type, &target.namespace, old, &new.object)?;
+        }
+        if !is_cluster_component(user) {
+            let watch_cache = &self.storage.watch_cache;
+            let verdict = watch_cache.check_write(resource_type, &target.namespace);
+            unless_same_size(verdict, old, &new.object)?;
         }
         let mut prepared = self
             .prepare_admitted_update(target, new, old, current)

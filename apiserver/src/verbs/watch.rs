@@ -12,6 +12,7 @@ use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use tokio::sync::watch;
 
+use super::pages::Pages;
 use super::state::Verbs;
 use crate::error::Result;
 use crate::faults::watch::WatchFaults;
@@ -103,6 +104,8 @@ pub(crate) struct Watch {
     source: EventSource,
     notifications: watch::Receiver<(u64, Phase)>,
     initial_objects: VecDeque<Arc<CachedObject>>,
+    /// The further initial objects, if the cache does not have them.
+    initial_pages: Option<Box<Pages>>,
     /// The revision of the bookmark that ends the initial events, until it is sent.
     initial_events_end: Option<Revision>,
     /// All changes up to this revision have been delivered or filtered out.
@@ -164,12 +167,13 @@ impl Verbs {
         self.storage.wait_until_fresh(min_revision).await?;
         let cache = self
             .storage
-            .ensure_cache(&selection.resource_type)
+            .ensure_changes(&selection.resource_type)
             .await
             .ok_or_else(unavailable)?;
         let applied = || self.storage.watch_cache.applied_revision();
         let notifications = cache.subscribe();
         let mut initial_objects = VecDeque::new();
+        let mut initial_pages = None;
         let resumed = match request.start {
             // Mutant M89: a REST watch that resumes inside a transaction skips the transaction's
             // other events.
@@ -179,6 +183,11 @@ impl Verbs {
             _ => None,
         };
         let (delivered_revision, source) = match request.start {
+            WatchStart::InitialEvents(_) if !cache.holds_objects => {
+                let (revision, cursor) = cache.cursor_at_end(applied);
+                initial_pages = Some(Box::new(Pages::at(self, &selection, revision)));
+                (revision, EventSource::Window(cursor))
+            }
             WatchStart::InitialEvents(_) => {
                 selection.check_decodable(&cache)?;
                 let (revision, objects, cursor) =
@@ -226,6 +235,7 @@ impl Verbs {
             source,
             notifications,
             initial_objects,
+            initial_pages,
             initial_events_end: (request.send_initial_events_end && sends_initial_events)
                 .then_some(delivered_revision),
             delivered_revision,
@@ -274,6 +284,7 @@ impl Watch {
             interruption = faults.interruption() => {
                 self.is_finished = true;
                 self.initial_objects.clear();
+                self.initial_pages = None;
                 self.initial_events_end = None;
                 faults.final_error(interruption).await.map(Err)
             }
@@ -296,8 +307,8 @@ impl Watch {
 
     async fn next_batch(&mut self) -> Option<Result<Vec<WatchItem>>> {
         loop {
-            if let Some(items) = self.take_initial_batch() {
-                return Some(Ok(items));
+            if let Some(batch) = self.next_initial_batch().await.transpose() {
+                return Some(batch);
             }
             if let Some(revision) = self.initial_events_end.take() {
                 return Some(Ok(vec![WatchItem::Bookmark(revision, true)]));
@@ -321,8 +332,26 @@ impl Watch {
         }
     }
 
-    /// Returns the next of the objects that existed when the watch started.
-    pub(super) fn take_initial_batch(&mut self) -> Option<Vec<WatchItem>> {
+    /// Returns the next of the objects that existed when the watch started. An error ends the watch.
+    pub(super) async fn next_initial_batch(&mut self) -> Result<Option<Vec<WatchItem>>> {
+        while self.initial_objects.is_empty()
+            && let Some(pages) = &mut self.initial_pages
+        {
+            match Box::pin(pages.next()).await {
+                Ok(Some(objects)) => self.initial_objects = objects.into(),
+                Ok(None) => self.initial_pages = None,
+                Err(status) => {
+                    self.initial_pages = None;
+                    self.initial_events_end = None;
+                    self.is_finished = true;
+                    return Err(status);
+                }
+            }
+        }
+        Ok(self.take_initial_batch())
+    }
+
+    fn take_initial_batch(&mut self) -> Option<Vec<WatchItem>> {
         if self.initial_objects.is_empty() {
             self.initial_objects.shrink_to_fit();
             return None;

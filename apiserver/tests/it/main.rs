@@ -67,6 +67,7 @@ mod node_proxy;
 mod node_reads;
 mod node_restriction;
 mod node_tunnels;
+mod object_limits;
 mod old_forms;
 mod optional_admission;
 mod pod_certificates;

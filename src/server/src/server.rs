@@ -286,7 +286,7 @@ async fn serve(
         () = reload_on_hangup(&store) => Ok(()),
         () = lifecycle.run(Some(&api)) => Ok(()),
         () = publish_root_ca(lifecycle.subscribe_client_config(), &caches) => Ok(()),
-        () = memory.run(&store, &api, &caches) => Ok(()),
+        () = memory.run(&store, &api, &caches, || monitor.peer_memory_budgets()) => Ok(()),
         reason = wait_for_failure(&store) => Err(anyhow::anyhow!("the store stopped: {reason}")),
         reason = data_format::wait_for_unsupported_format(store.service()) => Err(reason),
         result = &mut controllers => match result.context("the controllers panicked")? {

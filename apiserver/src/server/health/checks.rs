@@ -105,7 +105,7 @@ impl Health {
             && self
                 .preloaded_types()
                 .iter()
-                .all(|resource_type| self.storage.watch_cache.get_ready(resource_type).is_some())
+                .all(|resource_type| self.storage.watch_cache.is_synced(resource_type))
     }
 
     /// Returns all health paths.

@@ -158,8 +158,7 @@ impl Condition {
             Self::Cached(resources) => resources.iter().all(|(group, plural)| {
                 storage
                     .watch_cache
-                    .get_ready(&storage.builtin_type(group, "v1", plural))
-                    .is_some()
+                    .is_synced(&storage.builtin_type(group, "v1", plural))
             }),
             Self::Exist((group, plural), namespace, names) => {
                 let resource_type = storage.builtin_type(group, "v1", plural);

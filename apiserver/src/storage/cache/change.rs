@@ -167,6 +167,22 @@ impl CachedObject {
         fields.parse(&self.json()).unwrap_or_default()
     }
 
+    /// Returns the object with only the fields that identify it.
+    pub(crate) fn identity(&self) -> Option<Self> {
+        const NAMES: Fields = Fields::Only(&[
+            ("name", Fields::All),
+            ("namespace", Fields::All),
+            ("uid", Fields::All),
+        ]);
+        const IDENTITY: Fields = Fields::Only(&[
+            ("apiVersion", Fields::All),
+            ("kind", Fields::All),
+            ("metadata", NAMES),
+        ]);
+        let json = self.fields(IDENTITY).to_string();
+        Self::new(self.key.clone(), json.as_bytes(), self.revision)
+    }
+
     /// Returns the object without status, annotations and managed fields. The result is cached, so
     /// use this only for small resource types that are read in full on every write of another type.
     pub(crate) fn summary(&self) -> &Value {

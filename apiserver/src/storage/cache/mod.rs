@@ -14,11 +14,16 @@
 //! - `resource`: the objects of one resource type, and a window of its recent changes.
 //! - `index`: finds objects by node, cluster IP or node port.
 //! - `retention`: the size and age limits that all windows share.
+//! - `census`, `capacity`, `object_limits`: the size of all objects, which of them fit, and how that
+//!   is enforced.
 //! - `quorum`: detects that the store has been without a leader for too long.
 
+pub(crate) mod capacity;
+mod census;
 pub(crate) mod change;
 pub(crate) mod encodings;
 pub(crate) mod index;
+mod object_limits;
 mod outline;
 pub(crate) mod quorum;
 mod replicas;
@@ -30,9 +35,11 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use capacity::Capacity;
 use encodings::EncodingBudget;
 use kontiki_base::env::Env;
 use kontiki_base::invariant::Invariant;
@@ -47,7 +54,7 @@ use tokio::sync::watch;
 /// Maximum number of objects per page of a large read from the store. Pages are also sized to stay
 /// close to [`TARGET_PAGE_BYTES`].
 pub(crate) const MAX_PAGE_OBJECTS: usize = 1_000;
-const TARGET_PAGE_BYTES: usize = 8 << 20;
+pub(crate) const TARGET_PAGE_BYTES: usize = 8 << 20;
 /// Delay before a failed watch or list of the store is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -58,6 +65,10 @@ pub(crate) struct WatchCache {
     /// Keyed by storage prefix, including the trailing slash.
     caches: RwLock<BTreeMap<Bytes, Arc<ResourceCache>>>,
     retention: Mutex<Retention>,
+    /// Locked before `caches`.
+    capacity: Mutex<Capacity>,
+    /// Whether any cache has been without its objects.
+    has_had_oversized: AtomicBool,
     pub(crate) encoding_budget: Arc<EncodingBudget>,
     /// All changes up to this revision have been applied to every cache. Zero until the watch
     /// stream has started.
@@ -84,6 +95,8 @@ impl WatchCache {
             env,
             caches: RwLock::default(),
             retention: Mutex::default(),
+            capacity: Mutex::default(),
+            has_had_oversized: AtomicBool::new(false),
             encoding_budget: Arc::default(),
             applied_revision: watch::Sender::new(Revision::ZERO),
             quorum_lost: watch::Sender::new(false),
@@ -179,7 +192,7 @@ impl WatchCache {
                 WatchMsg::Created { .. } => {}
                 WatchMsg::Progress { revision } => self.advance(revision),
                 WatchMsg::Events { revision, events } => {
-                    self.dispatch(&events);
+                    self.dispatch(&self.with_previous_states(events).await);
                     self.advance(revision);
                 }
             }
@@ -293,8 +306,39 @@ impl WatchCache {
             .cloned()
     }
 
+    /// Like [`Self::get_ready`], but also returns a cache that has only the recent changes.
+    pub(crate) fn get_changes(&self, resource_type: &ResourceType) -> Option<Arc<ResourceCache>> {
+        let caches = self.caches.read();
+        caches
+            .get(resource_type.storage_prefix(None).as_bytes())
+            .filter(|c| matches!(c.phase(), Phase::Ready | Phase::ChangesOnly))
+            .cloned()
+    }
+
+    /// Returns whether the cache of a resource type is ready, or the server can do without it.
+    pub(crate) fn is_synced(&self, resource_type: &ResourceType) -> bool {
+        self.get_changes(resource_type).is_some_and(|cache| {
+            cache.holds_objects || capacity::is_optional(&resource_type.storage_prefix(None))
+        })
+    }
+
+    /// Like [`Self::get_or_load`], but also returns a cache that has only the recent changes.
+    pub(crate) async fn get_or_load_changes(
+        self: &Arc<Self>,
+        resource_type: &Arc<ResourceType>,
+        timeout: Duration,
+    ) -> Option<Arc<ResourceCache>> {
+        let mut cache = self.register(resource_type);
+        let mut phase = self.wait_for_phase(&cache, timeout).await;
+        if phase == Phase::Terminated && self.is_oversized(resource_type) {
+            cache = self.register(resource_type);
+            phase = self.wait_for_phase(&cache, timeout).await;
+        }
+        matches!(phase, Phase::Ready | Phase::ChangesOnly).then_some(cache)
+    }
+
     /// Returns the cache of a resource type, and loads it if necessary. `None` if it is not ready
-    /// within `timeout`.
+    /// within `timeout`, or if the objects do not fit.
     pub(crate) async fn get_or_load(
         self: &Arc<Self>,
         resource_type: &Arc<ResourceType>,
@@ -316,7 +360,7 @@ impl WatchCache {
             match self.wait_for_phase(&cache, timeout).await {
                 Phase::Ready => return Some(cache),
                 Phase::Loading if cache.load_progress() > progress => {}
-                Phase::Loading | Phase::Terminated => return None,
+                Phase::Loading | Phase::ChangesOnly | Phase::Terminated => return None,
             }
         }
     }
@@ -339,6 +383,7 @@ impl WatchCache {
             return cache;
         }
         let prefix = Bytes::from(resource_type.storage_prefix(None));
+        let is_oversized = self.is_oversized(resource_type);
         let mut caches = self.caches.write();
         if let Some(cache) = caches
             .get(&prefix)
@@ -346,7 +391,12 @@ impl WatchCache {
         {
             return cache.clone();
         }
-        let cache = Arc::new(ResourceCache::new(resource_type.clone()));
+        let cache = Arc::new(if is_oversized {
+            self.has_had_oversized.store(true, Ordering::Relaxed);
+            ResourceCache::changes_only(resource_type.clone())
+        } else {
+            ResourceCache::new(resource_type.clone())
+        });
         caches.insert(prefix.clone(), cache.clone());
         drop(caches);
         let watch_cache = self.clone();
@@ -368,7 +418,8 @@ impl WatchCache {
         let mut last_error = String::new();
         while cache.phase() == Phase::Loading {
             match self.list(prefix, cache).await {
-                Ok(loaded) => {
+                Ok(None) => return,
+                Ok(Some(loaded)) => {
                     let prefix = String::from_utf8_lossy(prefix);
                     tracing::debug!(
                         %prefix,
@@ -394,7 +445,21 @@ impl WatchCache {
         }
     }
 
-    async fn list(&self, prefix: &Bytes, cache: &ResourceCache) -> Result<InitialList, KvError> {
+    /// Returns `None` if the cache is terminated meanwhile, as when its objects do not fit.
+    async fn list(
+        &self,
+        prefix: &Bytes,
+        cache: &ResourceCache,
+    ) -> Result<Option<InitialList>, KvError> {
+        if !cache.holds_objects {
+            let request = RangeReq::new(KeyRange::single(prefix.clone()));
+            return Ok(Some(InitialList {
+                revision: self.kv.range(request).await?.revision,
+                objects: Vec::new(),
+                undecodable: BTreeSet::new(),
+                is_shared: true,
+            }));
+        }
         let mut request = RangeReq {
             limit: FIRST_PAGE_OBJECTS,
             ..RangeReq::new(KeyRange::prefix(prefix.clone()))
@@ -403,6 +468,7 @@ impl WatchCache {
         let mut undecodable = BTreeSet::new();
         let mut written_at_revision = 0;
         let mut created_earlier = 0;
+        let mut bytes = 0;
         loop {
             let page = self.kv.range_page(request.clone()).await?;
             if request.at == Revision::ZERO {
@@ -421,11 +487,18 @@ impl WatchCache {
                 .count();
             for kv in &page.kvs {
                 match cache.decode(kv) {
-                    Some(object) => objects.push(object),
+                    Some(object) => {
+                        bytes += object.memory_bytes();
+                        objects.push(object);
+                    }
                     None => undecodable.extend([Bytes::copy_from_slice(&kv.key)]),
                 }
             }
-            cache.record_load_progress(objects.len());
+            cache.record_load_progress(objects.len(), bytes);
+            self.apply_limits();
+            if cache.phase() == Phase::Terminated {
+                return Ok(None);
+            }
             match page.kvs.last() {
                 Some(last) if page.more => request.range.start = key_after(&last.key),
                 _ => break,
@@ -436,12 +509,12 @@ impl WatchCache {
             .await?
             .map(|before| before.saturating_sub(created_earlier));
         let is_shared = deleted_at_revision.is_none_or(|deleted| written_at_revision + deleted > 1);
-        Ok(InitialList {
+        Ok(Some(InitialList {
             revision: request.at,
             objects,
             undecodable,
             is_shared,
-        })
+        }))
     }
 
     /// Returns how many keys had the prefix just before `revision`; `None` if that state has been
@@ -485,6 +558,7 @@ impl WatchCache {
         let caches = self.caches.read();
         caches
             .values()
+            .filter(|c| c.holds_objects)
             .map(|c| (c.resource_type.group_resource(), c.count_and_bytes().0))
             .collect()
     }
@@ -492,7 +566,11 @@ impl WatchCache {
     /// Returns the approximate memory use in bytes of all objects, and of all recent changes.
     pub(crate) fn memory_usage(&self) -> (usize, usize) {
         let caches = self.caches.read();
-        let object_bytes: usize = caches.values().map(|cache| cache.memory_bytes()).sum();
+        let held = |cache: &Arc<ResourceCache>| match cache.phase() {
+            Phase::Loading => cache.loaded_bytes(),
+            _ => cache.memory_bytes(),
+        };
+        let object_bytes: usize = caches.values().map(held).sum();
         (
             object_bytes + self.encoding_budget.used_bytes(),
             self.lock_retention().used_bytes(),

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use kontiki_base::invariant::Invariant;
-use kontiki_base::kv::{Event, EventKind, KeyValue};
+use kontiki_base::kv::{Event, EventKind, KeyValue, KvError};
 use kontiki_base::{Revision, check, limits, mutant};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
@@ -31,6 +31,8 @@ pub(crate) enum Phase {
     Loading,
     /// The cache holds every object.
     Ready,
+    /// The objects do not fit, so the cache has only the window of recent changes.
+    ChangesOnly,
     /// The cache no longer receives every change, for example after a compaction. The objects must
     /// be loaded into a new cache.
     Terminated,
@@ -96,10 +98,13 @@ impl PendingEvents {
 #[derive(Debug)]
 pub(crate) struct ResourceCache {
     pub(crate) resource_type: Arc<ResourceType>,
+    /// If false, the cache enters [`Phase::ChangesOnly`] instead of [`Phase::Ready`].
+    pub(crate) holds_objects: bool,
     state: RwLock<State>,
     /// Publishes the total number of changes so far, and the phase.
     notifier: watch::Sender<(u64, Phase)>,
     load_progress: AtomicUsize,
+    loaded_bytes: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -146,9 +151,27 @@ impl ResourceCache {
         };
         Self {
             resource_type,
+            holds_objects: true,
             state: RwLock::new(state),
             notifier: watch::Sender::new((0, Phase::Loading)),
             load_progress: AtomicUsize::new(0),
+            loaded_bytes: AtomicUsize::new(0),
+        }
+    }
+
+    /// Creates a cache for a resource whose objects do not fit. Its initial list must be empty.
+    pub(super) fn changes_only(resource_type: Arc<ResourceType>) -> Self {
+        Self {
+            holds_objects: false,
+            ..Self::new(resource_type)
+        }
+    }
+
+    fn apply_to(&self, state: &mut State, events: &[Event]) -> AppliedBatch {
+        if self.holds_objects {
+            state.apply(events)
+        } else {
+            state.append(events)
         }
     }
 
@@ -169,14 +192,29 @@ impl ResourceCache {
         self.notifier.subscribe()
     }
 
+    pub(super) fn has_watchers(&self) -> bool {
+        self.notifier.receiver_count() > 0
+    }
+
     /// Returns the most objects that an attempt at the initial list has read. Attempts that keep
     /// failing at the same object make no progress.
     pub(super) fn load_progress(&self) -> usize {
         self.load_progress.load(Ordering::Relaxed)
     }
 
-    pub(super) fn record_load_progress(&self, objects: usize) {
+    pub(super) fn record_load_progress(&self, objects: usize, bytes: usize) {
         self.load_progress.fetch_max(objects, Ordering::Relaxed);
+        self.loaded_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the memory use of the initial list so far, and of the events that wait for it.
+    pub(super) fn loaded_bytes(&self) -> usize {
+        let pending = self
+            .read()
+            .pending
+            .as_ref()
+            .map_or(0, |events| events.bytes);
+        self.loaded_bytes.load(Ordering::Relaxed) + self.memory_bytes() + pending
     }
 
     /// Decodes an object of the initial list.
@@ -196,6 +234,7 @@ impl ResourceCache {
         }: InitialList,
     ) -> AppliedBatch {
         let mut state = self.write();
+        self.loaded_bytes.store(0, Ordering::Relaxed);
         for object in objects {
             state.insert(Arc::new(object));
         }
@@ -207,7 +246,7 @@ impl ResourceCache {
         state.list_revision = revision;
         let pending = state.pending.take().unwrap_or_default().events;
         // Mutant M70: changes that arrive while the cache is loading are lost.
-        let batch = state.apply(mutant!("M70", pending.as_slice(), &[]));
+        let batch = self.apply_to(&mut state, mutant!("M70", pending.as_slice(), &[]));
         if state.is_broken {
             self.terminate();
         }
@@ -218,7 +257,12 @@ impl ResourceCache {
         self.notifier.send_if_modified(|tick| {
             let is_loading = tick.1 == Phase::Loading;
             if is_loading {
-                *tick = (count, Phase::Ready);
+                let phase = if self.holds_objects {
+                    Phase::Ready
+                } else {
+                    Phase::ChangesOnly
+                };
+                *tick = (count, phase);
             }
             is_loading
         });
@@ -252,7 +296,7 @@ impl ResourceCache {
             }
             return AppliedBatch::default();
         }
-        let batch = state.apply(events);
+        let batch = self.apply_to(&mut state, events);
         if state.is_broken {
             self.terminate();
         }
@@ -530,6 +574,61 @@ impl State {
         }
         batch
     }
+
+    /// Like [`Self::apply`], for a cache without objects. If an event lacks its previous state, the
+    /// window begins after it, so that watchers read it from the store's history.
+    fn append(&mut self, events: &[Event]) -> AppliedBatch {
+        let list_revision = self.list_revision;
+        let mut batch = AppliedBatch::default();
+        for event in events.iter().filter(|e| e.kv.mod_revision > list_revision) {
+            let revision = event.kv.mod_revision;
+            if std::mem::replace(&mut self.last, revision) == revision {
+                self.last_shared = revision;
+            }
+            if revision > self.floor
+                && let Ok(change) = event_to_change(event)
+            {
+                let new_bytes = change.new.as_ref().map_or(0, |new| new.memory_bytes());
+                batch = AppliedBatch {
+                    last_revision: revision,
+                    bytes: batch.bytes + change.memory_bytes() + new_bytes,
+                };
+                self.window.push_back(change);
+            } else {
+                self.first_index = self.next_index() + 1;
+                self.window.clear();
+                self.floor = revision;
+                self.floor_is_shared = true;
+                batch = AppliedBatch::default();
+            }
+        }
+        batch
+    }
+}
+
+/// Converts a store event to a change. An object's previous state is compacted one revision before
+/// the event itself. A deletion cannot be reported without that state, so the history then counts
+/// as compacted. So does the write of an undecodable value, which only a list can report.
+pub(crate) fn event_to_change(event: &Event) -> Result<Arc<Change>, KvError> {
+    let is_create =
+        event.kind == EventKind::Put && event.kv.create_revision == event.kv.mod_revision;
+    let must_relist = || KvError::Compacted {
+        compact: event.kv.mod_revision,
+    };
+    if event.prev.is_none() && !is_create {
+        return Err(must_relist());
+    }
+    let decode = |kv: &KeyValue| decode_kv(kv, EventType::Added).map(Arc::new);
+    let new = if event.kind == EventKind::Put {
+        Some(decode(&event.kv).ok_or_else(must_relist)?)
+    } else {
+        None
+    };
+    Ok(Arc::new(Change::new(
+        event.kv.mod_revision,
+        event.prev.as_ref().and_then(decode),
+        new,
+    )))
 }
 
 /// Decodes a stored object, and logs an error if that fails. `event_type` is the event type that

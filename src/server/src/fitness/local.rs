@@ -175,6 +175,8 @@ impl Collector<'_> {
                 "delete objects, or raise --memory or the cgroup limit",
             );
             problems.push(affecting(problem, Impact::Degraded, MEMORY_DELAY));
+        } else if let Some(server) = server {
+            problems.extend(server.api.object_memory_problem().map(problem::reported));
         }
         // Only the leader has workers.
         let is_leader = |store: Arc<Service>| store.status.borrow().leader_term().is_some();

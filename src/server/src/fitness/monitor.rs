@@ -64,6 +64,7 @@ pub(crate) struct Monitor {
     has_heard_peers: watch::Receiver<bool>,
     pulse: Pulse,
     is_stopped: watch::Sender<bool>,
+    reports: Arc<Reports>,
     address_lease: Arc<SharedLease>,
 }
 
@@ -99,6 +100,7 @@ impl Monitor {
             has_heard_peers: thread.has_heard_peers.subscribe(),
             pulse: thread.pulse.clone(),
             is_stopped: watch::Sender::new(false),
+            reports: thread.reports.clone(),
             address_lease,
         };
         (monitor, thread)
@@ -164,6 +166,11 @@ impl Monitor {
 
     pub(crate) fn state(&self) -> watch::Receiver<LocalState> {
         self.state.subscribe()
+    }
+
+    /// Returns the memory budgets of the other servers that are up, without the witnesses.
+    pub(crate) fn peer_memory_budgets(&self) -> Vec<u64> {
+        self.reports.peer_memory_budgets()
     }
 
     pub(crate) fn verdict(&self) -> watch::Receiver<Verdict> {

@@ -54,6 +54,16 @@ impl Reports {
         self.cannot_lead.send_replace(members);
     }
 
+    pub(super) fn peer_memory_budgets(&self) -> Vec<u64> {
+        let now = self.env.now_mono();
+        let peers = self.peers.borrow();
+        let servers = peers.values().filter(|(at, vitals)| {
+            let is_server = vitals.fitness.as_ref().is_some_and(|f| !f.is_witness);
+            is_server && now.since(*at) <= MAX_REPORT_AGE
+        });
+        servers.map(|(_, vitals)| vitals.memory_budget).collect()
+    }
+
     /// Returns the highest index that a peer has recently applied.
     pub(super) fn max_applied_by_peers(&self) -> u64 {
         let now = self.env.now_mono();

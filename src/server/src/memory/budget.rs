@@ -1,6 +1,6 @@
-//! Divides a server's memory budget between its consumers. The remainder is for the cached objects.
+//! Divides a server's memory budget between its consumers.
 
-use kontiki_apiserver::MemoryAllowance;
+use kontiki_apiserver::{MemoryAllowance, ObjectLimits};
 use kontiki_proto::memory::Limits;
 use kontiki_store::config::buffers::BufferSizes;
 
@@ -12,6 +12,12 @@ const MIN_ENCODING_BYTES: usize = 2 << 20;
 
 /// One request at a time gets this much under any pressure, so that objects can still be deleted.
 const MIN_FREE_BYTES: usize = 24 << 20;
+
+/// What a server needs without any objects or clients, with the store's smallest buffers.
+const BASE_BYTES: u64 = 56 << 20;
+
+/// The Events of a small cluster stay cached under any pressure.
+const MIN_EVENT_CACHE_BYTES: usize = 4 << 20;
 
 /// A server's memory budget in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +66,37 @@ impl Budget {
         }
     }
 
+    /// Returns the budget that the cluster's objects must fit into: the largest one that remains
+    /// when any minority of `servers` is lost. A single small server therefore stops no writes on
+    /// the others.
+    pub(super) fn of_cluster(self, mut servers: Vec<u64>) -> Self {
+        servers.push(self.0);
+        servers.sort_unstable();
+        Self(servers[servers.len() / 2])
+    }
+
+    /// Returns the limits for objects while the process uses this much memory. The gap between
+    /// `write_bytes` and `cache_bytes` takes up concurrent writes and small updates.
+    pub(super) fn object_limits(
+        self,
+        cluster: Self,
+        pressure: Pressure,
+        used: u64,
+    ) -> ObjectLimits {
+        let without_base = |bytes: u64| to_usize(bytes.saturating_sub(BASE_BYTES));
+        let for_events = if pressure == Pressure::None {
+            self.0 / 16
+        } else {
+            0
+        };
+        ObjectLimits {
+            write_bytes: without_base(self.0.min(cluster.0) / 4 * 3),
+            cache_bytes: without_base(self.0 / 16 * 13),
+            event_cache_bytes: to_usize(for_events).max(MIN_EVENT_CACHE_BYTES),
+            list_bytes: self.client_limits(used).free,
+        }
+    }
+
     /// Returns the limits for clients while the process uses this much memory. They leave the last
     /// fifth alone, because the allocator keeps what large requests have freed for a second.
     pub(super) fn client_limits(self, used: u64) -> Limits {
@@ -85,6 +122,20 @@ fn to_usize(bytes: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn objects_must_fit_into_the_servers_that_remain() {
+        let cluster = |peers: &[u64]| Budget(800).of_cluster(peers.to_vec()).0;
+        assert_eq!(cluster(&[]), 800);
+        assert_eq!(cluster(&[200, 200]), 200);
+        assert_eq!(cluster(&[800, 200]), 800);
+        assert_eq!(
+            cluster(&[200]),
+            800,
+            "after the loss of the other large one"
+        );
+        assert_eq!(cluster(&[800, 400, 200, 200]), 400);
+    }
 
     #[test]
     fn caches_shrink_before_creates_are_rejected() {

@@ -94,7 +94,8 @@ impl MemoryManager {
         self.budget.store_buffers()
     }
 
-    /// Returns the bytes used by each consumer. They add up to the usage of the process.
+    /// Returns the bytes used by each consumer. They add up to the usage of the process, and
+    /// what is reserved for objects that it has not loaded.
     pub(crate) fn usage(&self) -> Vec<(&'static str, u64)> {
         self.usage.borrow().clone()
     }
@@ -122,30 +123,47 @@ impl MemoryManager {
         let _ = encode_registry(out, &registry);
     }
 
-    /// Runs the background tasks forever.
-    pub(crate) async fn run(&self, store: &StoreHandle, api: &ApiHandle, caches: &Caches) {
+    /// Runs the background tasks forever. `peer_budgets` returns those of the other servers.
+    pub(crate) async fn run(
+        &self,
+        store: &StoreHandle,
+        api: &ApiHandle,
+        caches: &Caches,
+        peer_budgets: impl Fn() -> Vec<u64>,
+    ) {
         tokio::join!(
-            self.enforce_budget(store, api, caches),
+            self.enforce_budget(store, api, caches, peer_budgets),
+            Box::pin(api.count_objects()),
             self.limit_namespaces(api, caches),
             self.close_stalled_connections(),
             self.release_store_memory(store)
         );
     }
 
-    async fn enforce_budget(&self, store: &StoreHandle, api: &ApiHandle, caches: &Caches) {
+    async fn enforce_budget(
+        &self,
+        store: &StoreHandle,
+        api: &ApiHandle,
+        caches: &Caches,
+        peer_budgets: impl Fn() -> Vec<u64>,
+    ) {
         let mut previous_pressure = Pressure::None;
         let mut last_warning = None::<Instant>;
         loop {
-            let used = system::used_bytes();
             let api_usage = api.memory_usage();
-            let object_bytes = api_usage.object_bytes + caches.memory_bytes();
+            // Any request can make the server load the objects that it has not cached.
+            let used = system::used_bytes() + api_usage.unloaded_bytes as u64;
+            let api_objects = api_usage.object_bytes + api_usage.unloaded_bytes;
+            let object_bytes = api_objects + caches.memory_bytes();
             let pressure = self.budget.pressure(used, object_bytes as u64);
+            let cluster = self.budget.of_cluster(peer_budgets());
+            api.set_object_limits(self.budget.object_limits(cluster, pressure, used));
             api.set_memory_allowance(self.budget.api_allowance(pressure));
             self.client_memory
                 .set_limits(self.budget.client_limits(used));
             let clients = self.client_memory.usage();
             let counted = [
-                api_usage.object_bytes as u64,
+                api_objects as u64,
                 api_usage.event_bytes as u64,
                 (clients.work + clients.output) as u64,
                 store.engine_memory_bytes(),
@@ -170,8 +188,9 @@ impl MemoryManager {
                 }
             }
             previous_pressure = pressure;
-            self.is_exhausted
-                .store(pressure == Pressure::Critical, Ordering::Relaxed);
+            let is_too_small = self.budget.0 < cluster.0 && api.has_too_many_objects();
+            let is_exhausted = pressure == Pressure::Critical || is_too_small;
+            self.is_exhausted.store(is_exhausted, Ordering::Relaxed);
             self.usage.send_replace(holders);
             sleep(CHECK_INTERVAL).await;
         }
