@@ -2,31 +2,23 @@
 //! namespace admin send the leader the most expensive requests as fast as they can.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
-use kontiki_proto::client::{ClientTls, endpoint};
-use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use kontiki_proto::etcd::etcdserverpb::{StatusRequest, StatusResponse};
-use kontiki_tree::{Value, json};
+use kontiki_tree::json;
 use kontiki_wait::eventually;
 use parking_lot::Mutex;
-use procfs::process::Process;
 use tokio::time::{Instant, timeout};
 
+use crate::capped::{CappedServer, create_cluster};
 use crate::client::{Client, Endpoint, LARGE_WINDOW, Request, SMALL_WINDOW, failure};
 use crate::requests::{self, Catalog};
 use crate::shapes::Shape;
 
-const MEMORY: &str = "512Mi";
-const MEMORY_BYTES: u64 = 512 << 20;
+const MEMORY_MIB: u64 = 512;
 const DURATION: Duration = Duration::from_secs(300);
-
-/// Each token is also its user's name.
-const TOKENS: &str = "root,root,1,system:masters\nviewer,viewer,2\nowner,owner,3\nother,other,4\n";
 
 /// Each caller has this many connections, with one request in progress on each.
 const SENDERS: usize = 32;
@@ -34,128 +26,12 @@ const SENDERS: usize = 32;
 /// The callers read all responses for this long, then none, and so on.
 const PHASE: Duration = Duration::from_secs(20);
 
-/// A server in a memory cgroup of its own.
-struct CappedServer {
-    process: Child,
-    cgroup: PathBuf,
-    /// Its entry in the state file of `kontiki up`.
-    state: Value,
-    admin: ClientTls,
-}
-
-impl CappedServer {
-    fn start(dir: &Path, state: Value, command_line: &str) -> Self {
-        let (root, limit) = match Path::new("/sys/fs/cgroup/memory").exists() {
-            true => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            false => ("/sys/fs/cgroup", "memory.max"),
-        };
-        let cgroup = Path::new(root).join(format!("kontiki-flood-{}", state["pid"]));
-        std::fs::create_dir(&cgroup).unwrap();
-        std::fs::write(cgroup.join(limit), MEMORY_BYTES.to_string()).unwrap();
-        let mut command = Command::new("sh");
-        command
-            .args(["-c", r#"echo $$ > "$0/cgroup.procs" && exec "$@""#])
-            .arg(&cgroup);
-        command.args(command_line.split_terminator('\0')).args([
-            "--memory",
-            MEMORY,
-            "--token-auth-file",
-        ]);
-        let process = command.arg(dir.join("tokens.csv")).spawn().unwrap();
-        let read = |name| std::fs::read(dir.join("pki").join(name)).unwrap();
-        Self {
-            process,
-            cgroup,
-            state,
-            admin: ClientTls {
-                ca_pem: read("ca.crt"),
-                identity: Some((read("admin.crt"), read("admin.key"))),
-            },
-        }
-    }
-
-    async fn status(&self) -> Option<StatusResponse> {
-        let url = format!("https://127.0.0.1:{}", self.state["client"]);
-        let store = endpoint(&url, Some(&self.admin)).unwrap();
-        let mut client = MaintenanceClient::new(store.connect().await.ok()?);
-        Some(client.status(StatusRequest {}).await.ok()?.into_inner())
-    }
-
-    /// Returns its anonymous memory. Panics if it has died.
-    fn memory_mib(&self) -> u64 {
-        let process = Process::new(self.process.id().cast_signed()).unwrap();
-        process
-            .status()
-            .unwrap()
-            .rssanon
-            .expect("the server is alive")
-            >> 10
-    }
-}
-
-impl Drop for CappedServer {
-    fn drop(&mut self) {
-        let ended = self.process.kill().and_then(|()| self.process.wait());
-        if let Err(error) = ended.and_then(|_| std::fs::remove_dir(&self.cgroup)) {
-            eprintln!("cannot remove {}: {error}", self.cgroup.display());
-        }
-    }
-}
-
-/// Creates a cluster with `kontiki up`, and starts its servers again under their caps.
-fn start_servers(dir: &Path) -> Vec<CappedServer> {
-    let binary = std::env::current_exe()
-        .unwrap()
-        .ancestors()
-        .nth(2)
-        .unwrap()
-        .join("kontiki");
-    let run = |args: &str| {
-        let output = Command::new(&binary)
-            .args(args.split(' '))
-            .arg("--data-dir")
-            .arg(dir)
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
-    };
-    run("up --detach --servers 3 --nodes 0 --runtime hollow");
-    let state: Value =
-        serde_json::from_slice(&std::fs::read(dir.join("up.json")).unwrap()).unwrap();
-    let with_command = |server: &Value| {
-        (
-            server.clone(),
-            std::fs::read_to_string(format!("/proc/{}/cmdline", server["pid"])),
-        )
-    };
-    let servers = Vec::from_iter(
-        state["servers"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(with_command),
-    );
-    run("down");
-    std::fs::write(dir.join("tokens.csv"), TOKENS).unwrap();
-    servers
-        .into_iter()
-        .map(|(state, command)| CappedServer::start(dir, state, &command.unwrap()))
-        .collect()
-}
-
 /// Returns the leader's API and its term.
 async fn find_leader(dir: &Path, servers: &[CappedServer]) -> (Endpoint, u64) {
-    let ca_pem = std::fs::read_to_string(dir.join("pki/ca.crt")).unwrap();
     let mut leader = None;
     eventually("there is a leader", async || {
         for server in servers {
-            let addr = format!("127.0.0.1:{}", server.state["api"])
-                .parse()
-                .unwrap();
-            let endpoint = Endpoint {
-                addr,
-                ca_pem: ca_pem.clone(),
-            };
+            let endpoint = server.endpoint(dir);
             let (Some(status), Ok(client)) = (
                 server.status().await,
                 endpoint.connect("", LARGE_WINDOW).await,
@@ -306,7 +182,8 @@ async fn capped_server_serves_another_user_during_a_flood() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let servers = start_servers(dir.path());
+    let cluster = create_cluster(dir.path(), 3);
+    let servers = Vec::from_iter(cluster.iter().map(|s| s.start(dir.path(), MEMORY_MIB)));
     let (endpoint, term) = find_leader(dir.path(), &servers).await;
     let requests = prepare(&endpoint.connect("root", LARGE_WINDOW).await.unwrap()).await;
     let flood = Arc::new(Flood {
