@@ -60,7 +60,8 @@ impl Store {
             member.peer = SocketAddr::from((ip, PEER_PORT));
             let mount_point = store.scope.dir.join(netns(index));
             std::fs::create_dir(&mount_point)?;
-            let disk = FaultyFs::mount(&mount_point).context("cannot mount a FUSE file system")?;
+            let disk =
+                FaultyFs::mount_cached(&mount_point).context("cannot mount a FUSE file system")?;
             store.disks.push(disk);
             // The log is next to the data directory, and must not be on the faulty disk.
             std::fs::create_dir(mount_point.join("data"))?;
@@ -75,13 +76,16 @@ impl Store {
         }
         let addresses = members.members.iter().map(|member| member.client).collect();
         let clients = store.clients.insert(net.client_runtime()?);
-        let writers = clients.spawn(Writers::connect(addresses)).await?;
-        let writers = writers.with_context(|| {
-            let first = members.members[0].process.as_ref();
-            let log = first.map(|process| process.log_tail()).unwrap_or_default();
-            format!("{kind:?} has not started; last lines of the first member's log:\n{log}\n")
-        })?;
-        store.writers = Some(Arc::new(writers));
+        let connecting = clients.spawn(Writers::connect(addresses));
+        let mut writers = None;
+        let ready = async {
+            writers = Some(connecting.await??);
+            Ok(())
+        };
+        let first = members.members[0].process.as_mut();
+        let waited = first.context("no member runs")?.wait_until(ready).await;
+        waited.with_context(|| format!("cannot start {}", binary.display()))?;
+        store.writers = writers.map(Arc::new);
         Ok(store)
     }
 

@@ -28,6 +28,7 @@ const BLOCK_BYTES: u32 = 4096;
 
 pub(super) struct FuseHandler {
     pub(super) shared: Arc<Shared>,
+    pub(super) open_flags: FopenFlags,
 }
 
 impl FuseHandler {
@@ -344,7 +345,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
+        reply.opened(FileHandle(0), self.open_flags);
     }
 
     fn create(
@@ -364,7 +365,7 @@ impl Filesystem for FuseHandler {
             mode & !umask,
             InodeKind::File(FileData::default()),
         );
-        reply_with!(reply, created, attr => reply.created(&CACHE_TTL, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_DIRECT_IO));
+        reply_with!(reply, created, attr => reply.created(&CACHE_TTL, &attr, Generation(0), FileHandle(0), self.open_flags));
     }
 
     fn read(

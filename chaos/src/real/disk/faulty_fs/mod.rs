@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fuser::{BackgroundSession, MountOption, SessionACL};
+use fuser::{BackgroundSession, FopenFlags, MountOption, SessionACL};
 use inodes::InodeTable;
 use kontiki_experiment::fault::Unsynced;
 use parking_lot::{Condvar, Mutex};
@@ -84,7 +84,15 @@ impl FaultyFs {
     /// # Errors
     /// Fails if `/dev/fuse` is missing or not accessible.
     pub(crate) fn mount(mount_point: &Path) -> std::io::Result<Self> {
-        Self::mount_inodes(mount_point, Arc::new(Mutex::new(InodeTable::new())))
+        let inodes = Arc::new(Mutex::new(InodeTable::new()));
+        Self::mount_inodes(mount_point, inodes, FopenFlags::FOPEN_DIRECT_IO)
+    }
+
+    /// Like [`Self::mount`], but reads go through the page cache, which etcd's `mmap` needs. They
+    /// then see neither a stall nor a power loss.
+    pub(crate) fn mount_cached(mount_point: &Path) -> std::io::Result<Self> {
+        let inodes = Arc::new(Mutex::new(InodeTable::new()));
+        Self::mount_inodes(mount_point, inodes, FopenFlags::empty())
     }
 
     /// Mounts the same files again, with faults of their own, like another client of a file server.
@@ -92,10 +100,18 @@ impl FaultyFs {
     /// # Errors
     /// Fails if `/dev/fuse` is missing or not accessible.
     pub(crate) fn mount_again(&self, mount_point: &Path) -> std::io::Result<Self> {
-        Self::mount_inodes(mount_point, self.shared.inodes.clone())
+        Self::mount_inodes(
+            mount_point,
+            self.shared.inodes.clone(),
+            FopenFlags::FOPEN_DIRECT_IO,
+        )
     }
 
-    fn mount_inodes(mount_point: &Path, inodes: Arc<Mutex<InodeTable>>) -> std::io::Result<Self> {
+    fn mount_inodes(
+        mount_point: &Path,
+        inodes: Arc<Mutex<InodeTable>>,
+        open_flags: FopenFlags,
+    ) -> std::io::Result<Self> {
         std::fs::create_dir_all(mount_point)?;
         let faults = Mutex::new(DiskFaults::default());
         let shared = Arc::new(Shared {
@@ -114,6 +130,7 @@ impl FaultyFs {
         let session = fuser::spawn_mount(
             fuse::FuseHandler {
                 shared: shared.clone(),
+                open_flags,
             },
             mount_point,
             &config,
