@@ -55,6 +55,7 @@ mod removal;
 mod retried_creates;
 mod sdk;
 mod services;
+mod serving;
 mod sessions;
 mod signals;
 mod sleeps;

@@ -39,6 +39,8 @@ pub struct Machine {
     ports: ServerAddresses,
     /// Additional environment variables of all commands, and of the service.
     pub env: Vec<(&'static str, &'static str)>,
+    /// The network namespace of all commands. `None` for that of the test.
+    netns: Option<PathBuf>,
     dir: tempfile::TempDir,
     service: Option<Child>,
 }
@@ -57,9 +59,19 @@ impl Machine {
             ip: ip.into(),
             ports: ServerAddresses::free().expect("there should be free ports"),
             env: Vec::new(),
+            netns: None,
             dir,
             service: None,
         }
+    }
+
+    /// Like [`Self::new`], for a machine that has `ip` in the network namespace at `netns`. It listens
+    /// as a real one does: on the well-known ports of all its addresses.
+    pub fn in_netns(name: &str, ip: IpAddr, netns: PathBuf) -> Self {
+        let mut machine = Self::new(name, &ip.to_string());
+        machine.ports = ServerAddresses::well_known(ip);
+        machine.netns = Some(netns);
+        machine
     }
 
     /// Gives this machine the address and ports of one that is down.
@@ -95,11 +107,16 @@ impl Machine {
     fn command(&self, line: &str) -> Command {
         let mut args = line.split_whitespace().map(|arg| arg.trim_matches('"'));
         let binary = args.next().expect("the command line should not be empty");
-        let mut command = Command::new(if binary == "kontiki" {
+        let path = if binary == "kontiki" {
             kontiki_binary()
         } else {
             PathBuf::from(binary)
-        });
+        };
+        let mut command = Command::new(&path);
+        if let Some(netns) = &self.netns {
+            command = Command::new("/usr/bin/nsenter");
+            command.arg(format!("--net={}", netns.display())).arg(path);
+        }
         command
             .args(args)
             .env("KONTIKI_RECOVERY_KEY", RECOVERY_KEY)
@@ -131,7 +148,9 @@ impl Machine {
     pub fn install(&mut self, line: &str) -> Output {
         let name = &self.name;
         let ip = &self.ip;
-        let address_flags = if line.contains("kontiki server") {
+        let address_flags = if line.contains("kontiki server") && self.netns.is_some() {
+            format!("--advertise-address {ip}")
+        } else if line.contains("kontiki server") {
             let listen = self.addresses().flags().join(" ");
             format!("--advertise-address {ip} {listen}")
         } else {
@@ -185,10 +204,12 @@ impl Machine {
 
     /// Sends SIGTERM to the service without waiting for it to exit.
     pub fn terminate(&mut self) {
+        self.signal(Signal::SIGTERM);
+    }
+
+    pub fn signal(&mut self, signal: Signal) {
         let service = self.service.as_mut().expect("the service should run");
-        service
-            .signal(Signal::SIGTERM)
-            .expect("a child can be signalled");
+        service.signal(signal).expect("a child can be signalled");
     }
 
     /// Kills the service with SIGKILL.

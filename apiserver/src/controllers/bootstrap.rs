@@ -146,8 +146,8 @@ impl BootstrapController {
         }
     }
 
-    /// On the leader, sets the endpoints of the `kubernetes` Service to the servers that are
-    /// reachable and fit. No other server changes them, because it does not probe.
+    /// On the leader, sets the endpoints of the `kubernetes` Service to the servers that can
+    /// serve requests. No other server changes them, because it does not probe.
     async fn publish_servers(&self, publisher: &mut Publisher) -> Result<()> {
         if !self.ctx.storage.kv.status().is_leader {
             *publisher = Publisher::default();
@@ -158,7 +158,7 @@ impl BootstrapController {
             0 | 1 => servers.clone(),
             _ => publisher.prober.probe(&self.ctx.env, &servers).await,
         };
-        self.reconcile_endpoints(&self.advertise.keep_fit(reachable))
+        self.reconcile_endpoints(&self.advertise.select(&servers, reachable))
             .await?;
         if publisher.cleaned_for.as_ref() != Some(&servers) {
             self.delete_unused_slices(&servers).await?;

@@ -1,5 +1,5 @@
 //! The endpoints of the `kubernetes` Service, through which pods reach the API. Only the servers
-//! that are fit and accept connections are listed.
+//! that can serve requests are listed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,18 +19,44 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// different ports, and each port needs its own slice.
 const MAX_SLICES: usize = 9;
 
+/// What the servers' reports say about one advertised address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EndpointState {
+    /// The address is listed even if the leader cannot connect to it, because pods take other paths.
+    Serving,
+    /// The address is listed if the leader can connect to it.
+    #[default]
+    Unknown,
+    /// The address is left out, although its kernel may accept connections.
+    NotServing,
+}
+
+/// The [`EndpointState`] of every address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EndpointStates {
+    pub known: BTreeMap<SocketAddr, EndpointState>,
+    /// The state of the addresses that are not in `known`.
+    pub others: EndpointState,
+}
+
+impl EndpointStates {
+    pub fn of(&self, address: SocketAddr) -> EndpointState {
+        self.known.get(&address).copied().unwrap_or(self.others)
+    }
+}
+
 /// The current addresses of all API servers.
 #[derive(Debug)]
 pub(crate) struct ServerAddresses {
     all: watch::Sender<Vec<SocketAddr>>,
-    unfit: watch::Sender<Vec<SocketAddr>>,
+    states: watch::Sender<EndpointStates>,
 }
 
 impl From<Vec<SocketAddr>> for ServerAddresses {
     fn from(servers: Vec<SocketAddr>) -> Self {
         Self {
             all: watch::Sender::new(servers),
-            unfit: watch::Sender::default(),
+            states: watch::Sender::default(),
         }
     }
 }
@@ -44,17 +70,24 @@ impl ServerAddresses {
         self.all.send_replace(servers);
     }
 
-    pub(crate) fn set_unfit(&self, servers: Vec<SocketAddr>) {
-        self.unfit.send_replace(servers);
+    pub(crate) fn set_states(&self, states: EndpointStates) {
+        self.states.send_replace(states);
     }
 
-    /// Returns the fit servers among `reachable`, or all of them if none is fit.
-    pub(crate) fn keep_fit(&self, mut reachable: Vec<SocketAddr>) -> Vec<SocketAddr> {
-        let unfit = self.unfit.borrow();
-        if !reachable.iter().all(|server| unfit.contains(server)) {
-            reachable.retain(|server| !unfit.contains(server));
-        }
-        reachable
+    /// Returns the `servers` to list or, if none qualifies, the `reachable` ones.
+    pub(crate) fn select(
+        &self,
+        servers: &[SocketAddr],
+        reachable: Vec<SocketAddr>,
+    ) -> Vec<SocketAddr> {
+        let states = self.states.borrow();
+        let mut listed = servers.to_vec();
+        listed.retain(|server| match states.of(*server) {
+            EndpointState::Serving => true,
+            EndpointState::Unknown => reachable.contains(server),
+            EndpointState::NotServing => false,
+        });
+        if listed.is_empty() { reachable } else { listed }
     }
 }
 
@@ -268,12 +301,23 @@ mod tests {
     }
 
     #[test]
-    fn unfit_servers_are_left_out_unless_no_other_is_reachable() {
-        let servers = addrs(&["10.0.0.1:6443", "10.0.0.2:6443"]);
+    fn probes_decide_only_where_reports_do_not_and_the_list_is_never_empty() {
+        use EndpointState::{NotServing, Serving, Unknown};
+        let servers = addrs(&["10.0.0.1:6443", "10.0.0.2:6443", "10.0.0.3:6443"]);
         let addresses = ServerAddresses::from(servers.clone());
-        addresses.set_unfit(servers[..1].to_vec());
-        assert_eq!(addresses.keep_fit(servers.clone()), servers[1..]);
-        assert_eq!(addresses.keep_fit(servers[..1].to_vec()), servers[..1]);
+        let select = |states: [EndpointState; 2], others, reachable: &[SocketAddr]| {
+            let known = servers.iter().copied().zip(states).collect();
+            addresses.set_states(EndpointStates { known, others });
+            addresses.select(&servers, reachable.to_vec())
+        };
+        let states = [NotServing, Serving];
+        assert_eq!(select(states, Unknown, &servers), servers[1..]);
+        assert_eq!(select(states, Unknown, &servers[..1]), servers[1..2]);
+        assert_eq!(select(states, NotServing, &servers), servers[1..2]);
+        assert_eq!(
+            select([NotServing; 2], Unknown, &servers[..1]),
+            servers[..1]
+        );
     }
 
     #[tokio::test]

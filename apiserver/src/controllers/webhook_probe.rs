@@ -10,14 +10,21 @@ use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 
 use super::context::ControllerContext;
 use crate::admission::config::DynamicAdmission;
-use crate::egress::error::ConnectionError;
-use crate::egress::webhook_health::{admission_webhook_name, conversion_webhook_name};
+use crate::egress::webhook_health::{ProbeResult, admission_webhook_name, conversion_webhook_name};
 use crate::egress::{Egress, is_same_server};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// Servers must notice a repair at nearly the same time, or the last one would look unfit.
+/// Servers must notice a repair at nearly the same time, or the last one would look unfit. A server
+/// that has just started must probe soon, or it would look fitter than the others.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time until a first failure is confirmed.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+struct Webhook {
+    endpoint: ClientConfig,
+    fails_closed: bool,
+}
 
 /// Probes the webhooks until the server stops. A sandbox connects to none.
 pub(crate) async fn run(
@@ -29,62 +36,70 @@ pub(crate) async fn run(
     if is_sandbox {
         return;
     }
+    let health = &egress.webhook_health;
+    let mut interval = RETRY_INTERVAL;
     loop {
-        let unreachable = egress.webhook_health.unreachable();
-        let interval = if unreachable.is_empty() {
-            PROBE_INTERVAL
-        } else {
-            RETRY_INTERVAL
-        };
         ctx.env.sleep(interval).await;
+        interval = RETRY_INTERVAL;
+        let had_leader = ctx.storage.kv.status().has_leader;
         let webhooks = registered_webhooks(&ctx, &admission);
-        let mut servers: Vec<&ClientConfig> = Vec::new();
-        for endpoint in webhooks.values() {
-            if !servers
-                .iter()
-                .any(|server| is_same_server(server, endpoint))
-            {
-                servers.push(endpoint);
-            }
+        let results = probe_all(&egress, &webhooks).await;
+        // A probe reads the webhook's Service. Without a leader it says nothing about the webhook.
+        if !had_leader || !ctx.storage.kv.status().has_leader {
+            continue;
         }
-        let has_failed = |server| {
-            let mut failed = unreachable.keys().filter_map(|name| webhooks.get(name));
-            failed.any(|endpoint| is_same_server(server, endpoint))
-        };
-        let probes = servers
-            .iter()
-            .map(|server| probe(&egress, server, has_failed(server)));
-        let errors = join_all(probes).await;
-        let result_of = |(name, endpoint): (&String, &ClientConfig)| {
-            let index = servers
-                .iter()
-                .position(|server| is_same_server(server, endpoint))?;
-            Some((name.clone(), errors[index].clone()))
-        };
-        let results = webhooks.iter().filter_map(result_of).collect();
-        egress.webhook_health.set_probes(results);
+        if health.record_probes(results, ctx.env.now_mono()) {
+            interval = CONFIRM_INTERVAL;
+        } else if !webhooks.is_empty() && health.unreachable().is_empty() {
+            interval = PROBE_INTERVAL;
+        }
     }
 }
 
-/// Returns the error if two attempts in a row fail. A single one may have met a pod that was just
-/// deleted.
-async fn probe(
+/// Connects once to each server that has webhooks.
+async fn probe_all(
     egress: &Egress,
-    server: &ClientConfig,
-    has_failed: bool,
-) -> Option<ConnectionError> {
-    if !has_failed {
-        egress.probe_webhook(server, CONNECT_TIMEOUT).await.err()?;
+    webhooks: &BTreeMap<String, Webhook>,
+) -> BTreeMap<String, ProbeResult> {
+    let mut servers: Vec<&ClientConfig> = Vec::new();
+    for Webhook { endpoint, .. } in webhooks.values() {
+        if !servers
+            .iter()
+            .any(|server| is_same_server(server, endpoint))
+        {
+            servers.push(endpoint);
+        }
     }
-    egress.probe_webhook(server, CONNECT_TIMEOUT).await.err()
+    let probes = servers
+        .iter()
+        .map(|server| egress.probe_webhook(server, CONNECT_TIMEOUT));
+    let outcomes = join_all(probes).await;
+    let result_of = |(name, webhook): (&String, &Webhook)| {
+        let index = servers
+            .iter()
+            .position(|server| is_same_server(server, &webhook.endpoint))?;
+        let result = ProbeResult {
+            error: outcomes[index].clone().err(),
+            fails_closed: webhook.fails_closed,
+        };
+        Some((name.clone(), result))
+    };
+    webhooks.iter().filter_map(result_of).collect()
 }
 
 /// Returns the webhooks that have a valid address, by name.
 fn registered_webhooks(
     ctx: &ControllerContext,
     admission: &DynamicAdmission,
-) -> BTreeMap<String, ClientConfig> {
+) -> BTreeMap<String, Webhook> {
     let mut webhooks = BTreeMap::new();
+    let mut add = |name: String, endpoint: &ClientConfig, fails_closed: bool| {
+        let webhook = webhooks.entry(name).or_insert_with(|| Webhook {
+            endpoint: endpoint.clone(),
+            fails_closed,
+        });
+        webhook.fails_closed |= fails_closed;
+    };
     let config = admission.current().unwrap_or_default();
     for webhook in config
         .mutating_webhooks
@@ -92,10 +107,8 @@ fn registered_webhooks(
         .chain(&config.validating_webhooks)
     {
         if let Ok(endpoint) = &webhook.client_config {
-            webhooks.insert(
-                admission_webhook_name(&webhook.name, endpoint),
-                endpoint.clone(),
-            );
+            let name = admission_webhook_name(&webhook.name, endpoint);
+            add(name, endpoint, webhook.fails_closed);
         }
     }
     for resource in ctx.storage.kinds().custom_resources.values() {
@@ -103,9 +116,10 @@ fn registered_webhooks(
             && webhook.has_several_versions
             && let Ok(endpoint) = &webhook.endpoint
         {
-            webhooks.insert(
+            add(
                 conversion_webhook_name(&webhook.storage_type),
-                endpoint.clone(),
+                endpoint,
+                true,
             );
         }
     }

@@ -8,6 +8,7 @@
 //! - `webhook_client`, `pool`: call webhooks and aggregated API servers over pooled connections.
 //! - `webhook_request`: the URL of a webhook call, and its redirects.
 //! - `webhook_health`: which webhooks this server cannot reach or call.
+//! - `staggered`: connects to the first of several addresses that responds.
 //! - `resolver`: DNS lookups.
 //! - `remote`: calls the servers that the administrator configures, such as identity providers.
 //! - `stream`, `http_connection`: byte streams, and one HTTP request over such a stream.
@@ -23,6 +24,7 @@ mod pool;
 pub(crate) mod remote;
 mod resolver;
 mod service;
+mod staggered;
 mod state;
 mod stream;
 pub(crate) mod tls;

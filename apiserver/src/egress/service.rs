@@ -1,4 +1,4 @@
-//! Dials a Service by choosing a random ready endpoint from its EndpointSlices.
+//! Finds the ready endpoints of a Service in its EndpointSlices, and dials them.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -72,31 +72,23 @@ impl Endpoint {
 }
 
 impl Egress {
-    /// Opens a stream to a Service.
+    /// Returns the endpoints at which a Service can be dialed, in the order in which to try them.
     ///
     /// # Errors
-    /// Fails if the Service or the port does not exist, or if no ready endpoint can be reached.
-    pub(crate) async fn dial_service(
+    /// Fails if the Service or the port does not exist, or if it has no ready endpoint.
+    pub(super) async fn resolve_service(
         &self,
         namespace: &str,
         service: &str,
         port: u16,
-    ) -> Result<BoxedStream> {
-        let endpoints = match self.resolve_external_name(namespace, service, port).await? {
-            Some(endpoints) => endpoints,
+    ) -> Result<Vec<Endpoint>> {
+        match self.resolve_external_name(namespace, service, port).await? {
+            Some(endpoints) => Ok(endpoints),
             None => {
                 self.resolve_endpoints(namespace, service, &ServicePort::Number(port))
-                    .await?
-            }
-        };
-        let mut outcome = Err(no_endpoints_error(service));
-        for endpoint in endpoints.iter().take(MAX_DIAL_ATTEMPTS) {
-            outcome = endpoint.dial(self, namespace).await;
-            if outcome.is_ok() {
-                break;
+                    .await
             }
         }
-        outcome
     }
 
     /// Returns the addresses of a Service of type `ExternalName`, and `None` for other types.

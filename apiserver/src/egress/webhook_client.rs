@@ -12,19 +12,27 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
-use kontiki_base::limits;
+use kontiki_base::{BoxFuture, limits};
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
+use kontiki_registry::status::Status;
 use kontiki_tree::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::error::{ConnectionError, WebhookCallError, root_cause};
 use super::pool::{ExternalServer, TlsMode};
+use super::service::MAX_DIAL_ATTEMPTS;
+use super::staggered::first_success;
 use super::state::Egress;
 use super::webhook_request::WebhookRequest;
 
 /// How much of an error response's body is quoted in the error message.
 const MAX_ERROR_BODY_BYTES: usize = 512;
+/// A call has tried all of its addresses after this long, even if they do not respond.
+const DIAL_SPREAD: Duration = Duration::from_secs(2);
+/// A probe tries more endpoints than a call, so that its result does not depend on their random
+/// order.
+const MAX_PROBED_ENDPOINTS: usize = 32;
 
 impl Egress {
     /// Posts JSON to a webhook and returns its JSON response. Errors use kube-apiserver's wording.
@@ -104,8 +112,9 @@ impl Egress {
         Ok(Response::from_parts(parts, body.to_bytes()))
     }
 
-    /// Opens a new TLS connection to a webhook, and closes it without a request. The lookup and
-    /// the connection each have `timeout`, so that a slow resolver is not blamed on the webhook.
+    /// Opens a new TLS connection to any endpoint of a webhook, and closes it without a request. The
+    /// lookup and the connection each have `timeout`, so that a slow resolver is not blamed on the
+    /// webhook.
     pub(crate) async fn probe_webhook(
         &self,
         endpoint: &ClientConfig,
@@ -122,7 +131,9 @@ impl Egress {
             let server = clients
                 .get_or_create(endpoint, TlsMode::Webhook, None)
                 .await?;
-            self.connect_resolved(&server, &addresses).await.map(drop)
+            self.connect_resolved(&server, &addresses, MAX_PROBED_ENDPOINTS, timeout / 2)
+                .await
+                .map(drop)
         };
         tokio::select! {
             biased;
@@ -175,7 +186,8 @@ impl Egress {
         let endpoint = &server.endpoint;
         let lookup = self.resolver.lookup(&endpoint.host, endpoint.port);
         let addresses = self.resolve_external(endpoint, lookup).await?;
-        self.connect_resolved(server, &addresses).await
+        self.connect_resolved(server, &addresses, MAX_DIAL_ATTEMPTS, DIAL_SPREAD)
+            .await
     }
 
     /// Returns the addresses of an endpoint that has a URL. A Service needs no DNS.
@@ -193,28 +205,43 @@ impl Egress {
         lookup.await.map_err(|error| lookup_error(endpoint, error))
     }
 
+    /// Connects to one of `addresses` or, for a Service, to one of its first `max_endpoints`. See
+    /// [`first_success`] for `spread`.
     async fn connect_resolved(
         &self,
         server: &ExternalServer,
         addresses: &[SocketAddr],
+        max_endpoints: usize,
+        spread: Duration,
     ) -> Result<SendRequest<Body>, ConnectionError> {
-        let ClientConfig {
-            host,
-            port,
-            service,
-            ..
-        } = &server.endpoint;
-        if let Some((namespace, name)) = service {
-            let stream = self
-                .dial_service(namespace, name, *port)
-                .await
-                .map_err(|status| ConnectionError::Other(status.message))?;
-            return self.handshake_external(server, stream).await;
+        let to_error = |status: Status| ConnectionError::Other(status.message);
+        let mut attempts: Vec<BoxFuture<'_, _>> = Vec::new();
+        if let Some((namespace, name)) = &server.endpoint.service {
+            let endpoints = self.resolve_service(namespace, name, server.endpoint.port);
+            let mut endpoints = endpoints.await.map_err(to_error)?;
+            endpoints.truncate(max_endpoints);
+            for endpoint in endpoints {
+                attempts.push(Box::pin(async move {
+                    let stream = endpoint.dial(self, namespace).await.map_err(to_error)?;
+                    self.handshake_external(server, stream).await
+                }));
+            }
         }
-        let tcp = TcpStream::connect(addresses).await;
+        for address in addresses {
+            attempts.push(Box::pin(self.connect_address(server, *address)));
+        }
+        first_success(&*self.env, attempts, spread).await
+    }
+
+    async fn connect_address(
+        &self,
+        server: &ExternalServer,
+        address: SocketAddr,
+    ) -> Result<SendRequest<Body>, ConnectionError> {
+        let tcp = TcpStream::connect(address).await;
         let tcp = tcp.map_err(|e| ConnectionError::Dial {
-            host: host.clone(),
-            port: *port,
+            host: server.endpoint.host.clone(),
+            port: server.endpoint.port,
             reason: e.to_string(),
         })?;
         kontiki_proto::socket::tune(&tcp).map_err(ConnectionError::other)?;

@@ -20,6 +20,13 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(10);
 /// that the webhook answers again.
 const FAILED_CALL_TTL: Duration = Duration::from_secs(15);
 
+/// A webhook is unreachable after this many failed probes in a row. A single one may have met a pod
+/// that was just deleted.
+const UNREACHABLE_AFTER: u32 = 2;
+
+/// How long a failed probe is remembered, although later ones succeed.
+const FAILED_PROBE_TTL: Duration = Duration::from_secs(20);
+
 /// Two configurations may use the same name, so this includes the address.
 pub(crate) fn admission_webhook_name(name: &str, endpoint: &ClientConfig) -> String {
     format!("admission webhook {name} at {}", endpoint.host_port)
@@ -29,13 +36,42 @@ pub(crate) fn conversion_webhook_name(resource_type: &ResourceType) -> String {
     format!("conversion webhook of {}", resource_type.group_resource())
 }
 
+/// A webhook to which this server cannot connect.
+#[derive(Clone, Debug)]
+pub struct UnreachableWebhook {
+    pub problem: Problem,
+    /// False for a webhook with `failurePolicy: Ignore` for which no request has waited in vain.
+    pub affects_requests: bool,
+}
+
+/// The outcome of one probe of a webhook.
+#[derive(Debug)]
+pub(crate) struct ProbeResult {
+    pub(crate) error: Option<ConnectionError>,
+    /// Whether a request fails if its call to the webhook does.
+    pub(crate) fails_closed: bool,
+}
+
+#[derive(Debug, Default)]
+struct ProbeHistory {
+    consecutive_failures: u32,
+    last_failure: Option<(ConnectionError, MonoTime)>,
+    fails_closed: bool,
+}
+
+impl ProbeHistory {
+    const fn is_unreachable(&self) -> bool {
+        self.consecutive_failures >= UNREACHABLE_AFTER
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct WebhookHealth(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// The error of each registered webhook's last probe.
-    probes: BTreeMap<String, Option<ConnectionError>>,
+    /// The probes of each registered webhook.
+    probes: BTreeMap<String, ProbeHistory>,
     /// The webhooks whose last call has failed.
     failed_calls: BTreeMap<String, (String, MonoTime)>,
 }
@@ -76,27 +112,69 @@ impl WebhookHealth {
         };
     }
 
-    /// Replaces the results of all probes, and forgets the webhooks that have none.
-    pub(crate) fn set_probes(&self, probes: BTreeMap<String, Option<ConnectionError>>) {
-        let mut state = self.lock();
-        state
-            .failed_calls
-            .retain(|name, _| probes.contains_key(name));
-        state.probes = probes;
+    /// Records a round of probes, and forgets the webhooks that have none. Returns whether a webhook
+    /// has failed that does not count as unreachable yet.
+    pub(crate) fn record_probes(
+        &self,
+        results: BTreeMap<String, ProbeResult>,
+        now: MonoTime,
+    ) -> bool {
+        let State {
+            probes,
+            failed_calls,
+        } = &mut *self.lock();
+        probes.retain(|name, _| results.contains_key(name));
+        for (name, result) in results {
+            let history = probes.entry(name).or_default();
+            history.fails_closed = result.fails_closed;
+            match result.error {
+                Some(error) => {
+                    history.consecutive_failures = history.consecutive_failures.saturating_add(1);
+                    history.last_failure = Some((error, now));
+                }
+                None => history.consecutive_failures = 0,
+            }
+        }
+        // A server that has stepped aside makes no more calls, so its last one must keep counting.
+        failed_calls.retain(|name, (_, at)| {
+            let is_recent = now.since(*at) < FAILED_CALL_TTL;
+            let history = probes.get(name);
+            history.is_some_and(|history| is_recent || history.consecutive_failures > 0)
+        });
+        probes
+            .values()
+            .any(|history| history.consecutive_failures > 0 && !history.is_unreachable())
     }
 
-    /// Returns the webhooks whose last probe has failed, by a name that is the same on every server.
-    pub(crate) fn unreachable(&self) -> BTreeMap<String, Problem> {
-        let to_problem = |(name, error): (&String, &Option<ConnectionError>)| {
-            Some((name.clone(), probe_problem(name, error.as_ref()?)))
+    /// Returns the webhooks whose probes keep failing, by a name that is the same on every server.
+    pub(crate) fn unreachable(&self) -> BTreeMap<String, UnreachableWebhook> {
+        let state = self.lock();
+        let describe = |(name, history): (&String, &ProbeHistory)| {
+            let (error, _) = history.last_failure.as_ref()?;
+            let webhook = UnreachableWebhook {
+                problem: probe_problem(name, error),
+                affects_requests: history.fails_closed || state.failed_calls.contains_key(name),
+            };
+            Some((name.clone(), webhook))
         };
-        self.lock().probes.iter().filter_map(to_problem).collect()
+        let unreachable = state.probes.iter().filter(|(_, it)| it.is_unreachable());
+        unreachable.filter_map(describe).collect()
+    }
+
+    /// Returns the webhooks that count as reachable, although a recent probe has failed.
+    pub(crate) fn recently_unreachable(&self, now: MonoTime) -> BTreeMap<String, Problem> {
+        let describe = |(name, history): (&String, &ProbeHistory)| {
+            let (error, at) = history.last_failure.as_ref()?;
+            (!history.is_unreachable() && now.since(*at) < FAILED_PROBE_TTL)
+                .then(|| (name.clone(), probe_problem(name, error)))
+        };
+        self.lock().probes.iter().filter_map(describe).collect()
     }
 
     /// Returns the reachable webhooks whose last call has failed.
     pub(crate) fn problems(&self, now: MonoTime) -> Vec<Problem> {
         let state = self.lock();
-        let is_reachable = |name| state.probes.get(name).is_none_or(Option::is_none);
+        let is_reachable = |name| state.probes.get(name).is_none_or(|p| !p.is_unreachable());
         let calls = state.failed_calls.iter();
         calls
             .filter(|(name, (_, at))| now.since(*at) < FAILED_CALL_TTL && is_reachable(*name))
@@ -125,17 +203,53 @@ fn problem(description: String) -> Problem {
 mod tests {
     use super::*;
 
+    /// Records a probe of the webhook `w`, which has `failurePolicy: Ignore`.
+    fn probe(health: &WebhookHealth, error: Option<ConnectionError>, now: MonoTime) -> bool {
+        let result = ProbeResult {
+            error,
+            fails_closed: false,
+        };
+        health.record_probes([("w".into(), result)].into(), now)
+    }
+
     #[test]
     fn failed_lookup_is_blamed_on_dns() {
         let lookup = ConnectionError::Lookup {
             host: "a.example.com".into(),
             reason: "i/o timeout".into(),
         };
-        let errors = [("a", lookup), ("b", ConnectionError::TimedOut)];
-        let health = WebhookHealth::default();
-        health.set_probes(errors.map(|(name, e)| (name.into(), Some(e))).into());
-        let causes = Vec::from_iter(health.unreachable().into_values().map(|p| p.cause));
+        let causes = [lookup, ConnectionError::TimedOut].map(|e| probe_problem("w", &e).cause);
         assert_eq!(causes, [Cause::Dns, Cause::Webhook]);
+    }
+
+    #[test]
+    fn single_failed_probe_is_confirmed_and_remembered() {
+        let health = WebhookHealth::default();
+        let start = MonoTime::default();
+        assert!(probe(&health, Some(ConnectionError::TimedOut), start));
+        assert!(health.unreachable().is_empty());
+        assert!(!probe(&health, None, start));
+        assert!(health.recently_unreachable(start).contains_key("w"));
+        let later = start.plus(FAILED_PROBE_TTL);
+        assert!(health.recently_unreachable(later).is_empty());
+    }
+
+    #[test]
+    fn ignored_webhook_affects_requests_from_a_failed_call_until_its_repair() {
+        let health = WebhookHealth::default();
+        let affects_requests_at = |now| {
+            for _ in 0..UNREACHABLE_AFTER {
+                probe(&health, Some(ConnectionError::TimedOut), now);
+            }
+            health.unreachable()["w"].affects_requests
+        };
+        let start = MonoTime::default();
+        assert!(!affects_requests_at(start));
+        health.record_call("w".into(), &Err::<(), _>("timeout"), start);
+        let later = start.plus(FAILED_CALL_TTL * 2);
+        assert!(affects_requests_at(later));
+        probe(&health, None, later);
+        assert!(!affects_requests_at(later));
     }
 
     #[tokio::test(start_paused = true)]
@@ -157,7 +271,7 @@ mod tests {
     fn failed_call_is_a_problem_for_a_while_but_does_not_count_as_unreachable() {
         let health = WebhookHealth::default();
         let start = MonoTime::default();
-        health.set_probes([("w".into(), None)].into());
+        probe(&health, None, start);
         health.record_call("w".into(), &Err::<(), _>("nonsense"), start);
         assert_eq!(
             health.problems(start)[0].description,

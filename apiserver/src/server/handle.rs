@@ -19,8 +19,10 @@ use super::router::Router;
 use super::tasks;
 use super::tls::TlsConfig;
 use crate::certificates::signer::SigningSettings;
+use crate::controllers::kubernetes_endpoints::EndpointStates;
 use crate::egress::tls::{ClientIdentity, node_connector};
 use crate::egress::tunnels::TunnelRelay;
+use crate::egress::webhook_health::UnreachableWebhook;
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::memory::allowance::{MemoryAllowance, MemoryUsage};
@@ -102,8 +104,14 @@ impl ApiHandle {
 
     /// Returns the admission and conversion webhooks that this server cannot connect to, by a name
     /// that is the same on every server. [`Self::problems`] leaves them out.
-    pub fn unreachable_webhooks(&self) -> BTreeMap<String, Problem> {
+    pub fn unreachable_webhooks(&self) -> BTreeMap<String, UnreachableWebhook> {
         self.parts.egress.webhook_health.unreachable()
+    }
+
+    /// Returns the other webhooks to which a connection has failed in the last seconds.
+    pub fn recently_unreachable_webhooks(&self) -> BTreeMap<String, Problem> {
+        let health = &self.parts.egress.webhook_health;
+        health.recently_unreachable(self.parts.env.now_mono())
     }
 
     /// Returns the channel that names a local address whose connections are closed, including new
@@ -165,10 +173,9 @@ impl ApiHandle {
         self.parts.advertise.set(servers);
     }
 
-    /// Sets the advertised addresses to leave out of the `kubernetes` Service, because their servers
-    /// are unfit.
-    pub fn set_unfit_addresses(&self, servers: Vec<SocketAddr>) {
-        self.parts.advertise.set_unfit(servers);
+    /// Sets which of the advertised addresses belong in the `kubernetes` Service.
+    pub fn set_endpoint_states(&self, states: EndpointStates) {
+        self.parts.advertise.set_states(states);
     }
 
     /// Returns the names of the current encryption keys.

@@ -22,7 +22,7 @@ use crate::audit::audit_settings;
 use crate::common::Server;
 use crate::encryption::{aesgcm_provider, write_config};
 use crate::helpers::SECRETS;
-use crate::mock_server::{MockServer, json_response};
+use crate::mock_server::{MockServer, add_service_endpoint, json_response};
 
 const AUDIT_SECRETS: &str = " [{level: Metadata, resources: [{resources: [secrets]}]}]";
 
@@ -248,4 +248,70 @@ async fn server_knows_which_webhooks_it_reaches_without_traffic() {
     })
     .await;
     assert_eq!(backend.take_requests(), [] as [Value; 0]);
+}
+
+/// Starts a webhook for ConfigMaps behind a Service that also has `dead` endpoints, which accept a
+/// connection and never respond.
+async fn webhook_with_dead_endpoints(server: &Server, dead: usize) -> Vec<std::net::TcpListener> {
+    let backend = MockServer::start_webhook(|_| json!({"allowed": false})).await;
+    backend.expose_as_service(server).await;
+    let listeners = Vec::from_iter((0..dead).map(|n| {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        add_service_endpoint(server, &format!("dead-{n}"), port);
+        listener
+    }));
+    let service = json!({"namespace": "default", "name": "outside"});
+    let webhook = |name: &str, mut config: Value, resource: &str| {
+        config["caBundle"] = json!(backend.ca_bundle());
+        json!({
+            "name": name,
+            "clientConfig": config,
+            "rules": [{
+                "operations": ["CREATE"],
+                "apiGroups": [""],
+                "apiVersions": ["v1"],
+                "resources": [resource],
+            }],
+            "sideEffects": "None",
+            "admissionReviewVersions": ["v1"],
+        })
+    };
+    // This one is never reachable, and so shows that a round of probes has ended.
+    let missing = json!({"service": {"namespace": "default", "name": "missing"}});
+    let webhooks = [
+        webhook("w.example.com", json!({"service": service}), "configmaps"),
+        webhook("missing.example.com", missing, "unknowns"),
+    ];
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    let configuration = json!({"metadata": {"name": "w"}, "webhooks": webhooks});
+    server.must_create(path, configuration).await;
+    listeners
+}
+
+#[tokio::test]
+async fn webhook_is_reachable_while_one_of_its_endpoints_responds() {
+    let server = Server::start().await;
+    let _dead = webhook_with_dead_endpoints(&server, 20).await;
+    let unreachable = || -> Vec<_> { server.handle.unreachable_webhooks().into_keys().collect() };
+    eventually("the webhooks are probed", async || {
+        !unreachable().is_empty()
+    })
+    .await;
+    assert_eq!(unreachable().len(), 1, "{:?}", unreachable());
+}
+
+#[tokio::test]
+async fn webhook_call_passes_over_dead_endpoints() {
+    let server = Server::start().await;
+    let _dead = webhook_with_dead_endpoints(&server, 2).await;
+    let create = async || {
+        let object = json!({"metadata": {"generateName": "c-"}});
+        let path = "/api/v1/namespaces/default/configmaps";
+        server.post(path, &object).await
+    };
+    eventually("the webhook applies", async || create().await.0 != 201).await;
+    for (code, response) in futures::future::join_all((0..6).map(|_| create())).await {
+        assert_eq!(code, 403, "{response}");
+    }
 }

@@ -152,21 +152,7 @@ impl MockServer {
             .post("/api/v1/namespaces/default/services", &service)
             .await;
         assert_eq!(code, 201, "{response}");
-        let labels = json!({"kubernetes.io/service-name": "outside"});
-        let slice = json!({
-            "kind": "EndpointSlice",
-            "apiVersion": "discovery.k8s.io/v1",
-            "metadata": { "name": "outside-1", "namespace": "default", "labels": labels },
-            "addressType": "IPv4",
-            "endpoints": [{ "addresses": ["127.0.0.1"], "conditions": { "ready": true } }],
-            "ports": [{ "name": "api", "port": self.addr.port(), "protocol": "TCP" }],
-        });
-        let put = PutReq {
-            key: "/registry/endpointslices/default/outside-1".into(),
-            value: slice.to_string().into(),
-            ..PutReq::default()
-        };
-        server.kv.apply(&Command::Put(put)).unwrap().reply.unwrap();
+        add_service_endpoint(server, "outside-1", self.addr.port());
     }
 
     /// Returns the JSON bodies of the requests received since the previous call.
@@ -178,6 +164,25 @@ impl MockServer {
     pub(crate) fn connection_count(&self) -> usize {
         self.connections.load(Ordering::SeqCst)
     }
+}
+
+/// Adds a loopback port as an endpoint of the Service `default/outside`, in the EndpointSlice `name`.
+pub(crate) fn add_service_endpoint(server: &Server, name: &str, port: u16) {
+    let labels = json!({"kubernetes.io/service-name": "outside"});
+    let slice = json!({
+        "kind": "EndpointSlice",
+        "apiVersion": "discovery.k8s.io/v1",
+        "metadata": { "name": name, "namespace": "default", "labels": labels },
+        "addressType": "IPv4",
+        "endpoints": [{ "addresses": ["127.0.0.1"], "conditions": { "ready": true } }],
+        "ports": [{ "name": "api", "port": port, "protocol": "TCP" }],
+    });
+    let put = PutReq {
+        key: format!("/registry/endpointslices/default/{name}").into(),
+        value: slice.to_string().into(),
+        ..PutReq::default()
+    };
+    server.kv.apply(&Command::Put(put)).unwrap().reply.unwrap();
 }
 
 fn review_response(review: &Value, handler: &impl Fn(&Value) -> Value) -> Value {

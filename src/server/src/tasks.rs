@@ -258,6 +258,7 @@ impl<'a> ServerLifecycle<'a> {
                 Box::pin(installed.supersession.watch_peers(&self.records.0, port))
             })),
             join_all(api.map(|api| self.sync_api_server(api))),
+            join_all(api.map(|api| self.sync_endpoint_states(api))),
             diagnosis::monitor_quorum(&self.records.0, |reason| api
                 .iter()
                 .for_each(|api| api.set_no_quorum_reason(reason.clone()))),
@@ -359,8 +360,6 @@ impl<'a> ServerLifecycle<'a> {
                     .extend(others.map(|api| format!("https://{api}")));
             }
             publish_config(&self.clients, next);
-            let unfit = self.monitor.verdict().borrow().unfit.clone();
-            api.set_unfit_addresses(unfit.into_values().flatten().collect());
             // `install` waits for this flag. Fitness is left out, because the first server of a
             // rolling change can be unfit until the second one has it too.
             self.ready.store(
@@ -368,6 +367,19 @@ impl<'a> ServerLifecycle<'a> {
                 Ordering::Relaxed,
             );
             sleep(SYNC_INTERVAL).await;
+        }
+    }
+
+    /// Tells the API server which servers belong in the `kubernetes` Service. This has its own loop,
+    /// because it must not wait for the store.
+    async fn sync_endpoint_states(&self, api: &ApiHandle) {
+        let mut verdict = self.monitor.verdict();
+        loop {
+            api.set_endpoint_states(verdict.borrow_and_update().endpoints.clone());
+            // The monitor's pulse reports that its thread has stopped.
+            if verdict.changed().await.is_err() {
+                return;
+            }
         }
     }
 

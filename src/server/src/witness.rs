@@ -67,7 +67,7 @@ async fn transfer_leadership_away(records: Records, verdict: watch::Receiver<Ver
             .matched
             .iter()
             .filter(|(id, _)| has_api(*id) && is_voter(*id) && reachable.contains(id));
-        let is_fit = |id| !verdict.borrow().unfit.contains_key(&id);
+        let is_fit = |id| !verdict.borrow().unfit.contains(&id);
         if let Some((successor, _)) = candidates.max_by_key(|(id, matched)| (is_fit(*id), *matched))
             && let Err(error) = records.0.consensus.transfer_leader(*successor).await
         {

@@ -1,7 +1,7 @@
 //! Finds the problems of each member: those that it reports itself, and those that show only when
 //! the reports of all members are compared.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki_base::ids::MemberId;
@@ -10,7 +10,7 @@ use kontiki_base::problem::{Cause, Problem};
 use kontiki_cluster::config::settings;
 use kontiki_proto::store::{self as pb, Impact};
 
-use super::problem::{about, affecting};
+use super::problem::{Class, about, affecting, is_same};
 
 /// Two clocks disagree if they differ by more than this.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 30_000;
@@ -29,6 +29,8 @@ pub(super) struct Member {
     pub(super) id: MemberId,
     pub(super) name: String,
     pub(super) is_voter: bool,
+    /// Whether it can connect to a majority of the voters, as a leader must. Set by [`assess`].
+    pub(super) reaches_quorum: bool,
     /// Its wall clock minus the local monotonic clock. Only differences between members matter.
     pub(super) clock_offset_ms: i64,
     pub(super) report: pb::Fitness,
@@ -40,7 +42,13 @@ pub(super) fn assess(members: &[Member], voters: usize) -> Vec<Member> {
     let ports = [Port::Peer, Port::Api].map(|port| Reachability::new(members, port));
     let assess_one = |member: &Member| {
         let mut assessed = member.clone();
+        assessed.reaches_quorum = reaches_quorum(member, members, voters);
         let problems = &mut assessed.report.problems;
+        for problem in problems.iter_mut() {
+            if is_failing_for_all(problem, members) {
+                problem.set_impact(Impact::None);
+            }
+        }
         problems.extend(clock_problem(member, members, voters));
         for port in &ports {
             problems.extend(port.inbound_problem(member));
@@ -51,6 +59,28 @@ pub(super) fn assess(members: &[Member], voters: usize) -> Vec<Member> {
         assessed
     };
     members.iter().map(assess_one).collect()
+}
+
+fn reaches_quorum(member: &Member, members: &[Member], voters: usize) -> bool {
+    let is_other_voter = |id: u64| {
+        let is_learner = members.iter().any(|m| m.id.get() == id && !m.is_voter);
+        id != member.id.get() && !is_learner
+    };
+    let reached = member.report.probes.iter().filter(|probe| {
+        is_other_voter(probe.member_id) && probe.peer_error.as_deref().is_none_or(str::is_empty)
+    });
+    (reached.count() + usize::from(member.is_voter)) * 2 > voters
+}
+
+/// Returns whether `problem` is about a dependency that fails, now or from time to time, for every
+/// server that could take over.
+fn is_failing_for_all(problem: &pb::Problem, members: &[Member]) -> bool {
+    let has_it_or_is_useless = |member: &Member| {
+        let mut problems = member.report.problems.iter();
+        member.report.is_witness
+            || problems.any(|p| is_same(p, problem) || p.impact() == Impact::Failed)
+    };
+    Class::of(problem) == Class::Dependency && members.iter().all(has_it_or_is_useless)
 }
 
 /// A clock is wrong if it disagrees with a majority of the voters whose clocks agree.
@@ -89,11 +119,14 @@ enum Port {
 }
 
 /// The results of all probes of one port.
+///
+/// One observer's failed probe is a fact about the path, and either end could be at fault. A member
+/// is therefore blamed only for what several paths have in common.
 struct Reachability<'a> {
     members: &'a [Member],
     port: Port,
-    /// The members that most of their observers cannot reach.
-    unreachable: BTreeSet<MemberId>,
+    /// The members that most of their observers cannot reach, with the impact and the delay.
+    unreachable: BTreeMap<MemberId, (Impact, Duration)>,
 }
 
 impl<'a> Reachability<'a> {
@@ -101,15 +134,12 @@ impl<'a> Reachability<'a> {
         let mut reachability = Self {
             members,
             port,
-            unreachable: BTreeSet::new(),
+            unreachable: BTreeMap::new(),
         };
-        // The second pass leaves out the observers that are unreachable themselves. Otherwise, when
-        // a fault hits all members, one of them could look fit because of an outdated success.
-        for _ in 0..2 {
-            let found = members.iter().filter(|m| reachability.fails_for_most(m));
-            let found: Vec<MemberId> = found.map(|member| member.id).collect();
-            reachability.unreachable.extend(found);
-        }
+        reachability.unreachable = members
+            .iter()
+            .filter_map(|member| Some((member.id, reachability.weigh_failures(member)?)))
+            .collect();
         reachability
     }
 
@@ -127,23 +157,55 @@ impl<'a> Reachability<'a> {
         }
     }
 
-    fn reachable_members(&self) -> impl Iterator<Item = &'a Member> {
-        let members = self.members.iter();
-        members.filter(|member| !self.unreachable.contains(&member.id))
+    /// Returns the results of the probes that `observer` has made of other members.
+    fn results_from(&self, observer: &'a Member) -> impl Iterator<Item = (&'a Member, &'a str)> {
+        let targets = self.members.iter().filter(|m| m.id != observer.id);
+        targets.filter_map(|target| Some((target, self.result(observer, target)?)))
     }
 
-    fn fails_for_most(&self, target: &Member) -> bool {
-        let observers = self.reachable_members();
-        let results: Vec<&str> = observers
-            .filter_map(|observer| self.result(observer, target))
+    /// Returns the other members whose probes of `target` succeed, and those whose probes fail.
+    fn observers_of(&self, target: &Member) -> (Vec<&'a Member>, Vec<&'a Member>) {
+        self.members
+            .iter()
+            .filter(|m| m.id != target.id && self.result(m, target).is_some())
+            .partition(|m| self.result(m, target) == Some(""))
+    }
+
+    /// Returns whether `observer` reaches another member than `target`, or `None` if it probes none.
+    fn reaches_another(&self, observer: &'a Member, target: &Member) -> Option<bool> {
+        let others = self
+            .results_from(observer)
+            .filter(|(m, _)| m.id != target.id);
+        others.map(|(_, error)| error.is_empty()).max()
+    }
+
+    /// Returns the impact and the delay of `target` being unreachable, if the probes show that.
+    fn weigh_failures(&self, target: &'a Member) -> Option<(Impact, Duration)> {
+        let (succeeding, failing) = self.observers_of(target);
+        // An observer that reaches nobody says nothing about a member that others reach.
+        let controls: Vec<Option<bool>> = failing
+            .into_iter()
+            .map(|observer| self.reaches_another(observer, target))
+            .filter(|reaches| succeeding.is_empty() || *reaches != Some(false))
             .collect();
-        results.iter().filter(|error| !error.is_empty()).count() * 2 > results.len()
+        let is_self_confirmed = self.result(target, target).is_some_and(|e| !e.is_empty())
+            && self.reaches_another(target, target) != Some(false);
+        let failures = controls.len() + usize::from(is_self_confirmed);
+        if failures < 2 || controls.len() <= succeeding.len() {
+            None
+        } else if is_self_confirmed || controls.contains(&Some(true)) {
+            Some((Impact::Failed, UNREACHABLE_DELAY))
+        } else if controls.contains(&None) {
+            // The fault may have hit all members, and `target` may be the last to notice.
+            Some((Impact::Failed, CANNOT_REACH_DELAY))
+        } else {
+            // No observer reaches anybody, so no other member is known to be better.
+            Some((Impact::None, UNREACHABLE_DELAY))
+        }
     }
 
     fn inbound_problem(&self, member: &Member) -> Option<pb::Problem> {
-        if !self.unreachable.contains(&member.id) {
-            return None;
-        }
+        let (impact, delay) = *self.unreachable.get(&member.id)?;
         let mut errors = self.members.iter().filter_map(|m| self.result(m, member));
         let error = errors.find(|error| !error.is_empty())?;
         let problem = match self.port {
@@ -161,20 +223,23 @@ impl<'a> Reachability<'a> {
                 "check its firewall and its log",
             ),
         };
-        Some(affecting(problem, Impact::Failed, UNREACHABLE_DELAY))
+        Some(affecting(problem, impact, delay))
     }
 
-    /// Reports the members that others can reach, and `member` cannot. Only a member that reaches
-    /// none of them is unfit: a single broken link could be the fault of either end.
+    /// Reports the members that `member` cannot reach, unless they are blamed for that. It is unfit
+    /// only if it reaches nobody, and that is more than one broken link.
     fn outbound_problem(&self, member: &'a Member) -> Option<pb::Problem> {
-        let results: Vec<(&Member, &str)> = self
-            .reachable_members()
-            .filter_map(|target| Some((target, self.result(member, target)?)))
+        let results: Vec<(&Member, &str)> = self.results_from(member).collect();
+        let failures: Vec<&(&Member, &str)> = results
+            .iter()
+            .filter(|(m, error)| !error.is_empty() && !self.unreachable.contains_key(&m.id))
             .collect();
-        let failures = || results.iter().filter(|(_, error)| !error.is_empty());
-        let (_, error) = failures().next()?;
-        let names: Vec<&str> = failures().map(|(target, _)| target.name.as_str()).collect();
-        let impact = if names.len() == results.len() {
+        let (first, error) = failures.first()?;
+        let names: Vec<&str> = failures.iter().map(|(m, _)| m.name.as_str()).collect();
+        // Two servers have only each other's API to probe, but their witness can tell them apart.
+        let is_confirmed =
+            failures.len() > 1 || (results.len() == 1 && !self.observers_of(first).0.is_empty());
+        let impact = if is_confirmed && self.reaches_another(member, member) == Some(false) {
             Impact::Failed
         } else {
             Impact::None

@@ -6,9 +6,9 @@
 //! steps aside.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::time::Duration;
 
+use kontiki_apiserver::EndpointStates;
 use kontiki_base::backoff::Backoff;
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
@@ -34,8 +34,10 @@ pub struct Verdict {
     pub(crate) has_wrong_clock: bool,
     /// The voters that are fitter to lead than this server, and why.
     pub(super) successors: Option<(Vec<MemberId>, Problem)>,
-    /// The servers that step aside, with their addresses in the `kubernetes` Service.
-    pub(crate) unfit: BTreeMap<MemberId, Option<SocketAddr>>,
+    /// The servers that step aside.
+    pub(crate) unfit: BTreeSet<MemberId>,
+    /// Which addresses belong in the `kubernetes` Service, if this server is the leader.
+    pub(crate) endpoints: EndpointStates,
     /// What `kontiki status` says about each member.
     pub(crate) problems: BTreeMap<MemberId, Vec<Problem>>,
 }
@@ -47,7 +49,7 @@ impl Verdict {
             let problems = Vec::from_iter(self.problems.get(id)?);
             Some((*id, worst(&problems)?.description))
         };
-        self.unfit.keys().filter_map(describe).collect()
+        self.unfit.iter().filter_map(describe).collect()
     }
 }
 
@@ -156,8 +158,7 @@ impl Judge {
                 .iter()
                 .find_map(|other| worst(&compare(member, &counted, other, Impact::Degraded)?));
             if unfit_reason.is_some() {
-                let endpoint = member.report.api_endpoint.parse().ok();
-                verdict.unfit.insert(member.id, endpoint);
+                verdict.unfit.insert(member.id);
             }
             if member.id == local {
                 verdict.unfit_reason = unfit_reason;
@@ -172,7 +173,7 @@ impl Judge {
     }
 }
 
-/// Returns the fittest of the voters that are fitter than `member`.
+/// Returns the fittest of the voters that are fitter than `member`, and could lead.
 fn successors(
     member: &Member,
     counted: &[&Problem],
@@ -184,7 +185,7 @@ fn successors(
     };
     let fitter: Vec<(&Member, Vec<&Problem>)> = members
         .iter()
-        .filter(|other| other.is_voter)
+        .filter(|other| other.is_voter && other.reaches_quorum)
         .filter_map(|other| Some((other, compare(member, counted, other, Impact::CannotLead)?)))
         .collect();
     let (best, reasons) = fitter.iter().min_by_key(|(other, _)| total(other))?;

@@ -19,7 +19,7 @@ use kontiki_store::service::Service;
 use tokio::time::sleep;
 
 use super::monitor::{LocalState, Monitor};
-use super::problem::{self, about, affecting};
+use super::problem::{self, NEVER, about, affecting};
 use crate::memory::MemoryManager;
 
 /// The name of the `/readyz` check that fails on an unfit server.
@@ -199,12 +199,32 @@ impl Collector<'_> {
 /// a server unfit, because all servers probe for that. A failed call shows only on the server that
 /// happened to make it.
 fn dependency_problems(api: &ApiHandle) -> Vec<pb::Problem> {
-    let unreachable = api
-        .unreachable_webhooks()
-        .into_iter()
-        .map(|(name, problem)| about(&name, affecting(problem, Impact::Degraded, WEBHOOK_DELAY)));
+    let unreachable = api.unreachable_webhooks().into_iter();
+    let unreachable =
+        unreachable.flat_map(|(name, it)| webhook_problems(&name, it.problem, it.affects_requests));
+    // A webhook that fails at random must not make the server look best that was lucky last.
+    let flaky = api.recently_unreachable_webhooks().into_iter();
+    let flaky = flaky.map(|(name, problem)| about(&name, affecting(problem, Impact::None, NEVER)));
     let others = api.problems().into_iter().map(problem::reported);
-    unreachable.chain(others).collect()
+    unreachable.chain(flaky).chain(others).collect()
+}
+
+/// Returns what to report about a webhook that this server cannot reach. Servers of 0.4.0 count a
+/// problem as shared only if it has the same impact, so a harmless one is also sent as `Degraded`.
+pub(super) fn webhook_problems(
+    name: &str,
+    problem: Problem,
+    affects_requests: bool,
+) -> Vec<pb::Problem> {
+    let with = |impact, delay| about(name, affecting(problem.clone(), impact, delay));
+    if affects_requests {
+        vec![with(Impact::Degraded, WEBHOOK_DELAY)]
+    } else {
+        vec![
+            with(Impact::None, WEBHOOK_DELAY),
+            with(Impact::Degraded, NEVER),
+        ]
+    }
 }
 
 fn server_problems(server: ServerParts<'_>) -> Vec<pb::Problem> {

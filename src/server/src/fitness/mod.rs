@@ -9,6 +9,8 @@
 //! - `problem`: how the causes of problems explain each other, and how to build one.
 //! - `assess`: finds each member's problems in the reports. Pure.
 //! - `judge`: decides who steps aside, and when. Pure.
+//! - `endpoints`: decides which servers belong in the `kubernetes` Service. Pure.
+//! - `slow_disks`: lengthens the delays of problems while most disks are slow. Pure.
 //! - `reports`: the latest report of each member.
 //! - `platform`: what the monitor needs from the operating system.
 //! - `probe`: probes the ports of the other members.
@@ -21,6 +23,7 @@
 //! - `write_guard`: rejects the writes of a server whose encryption keys do not match.
 
 mod assess;
+mod endpoints;
 mod judge;
 pub(crate) mod local;
 mod monitor;
@@ -31,6 +34,7 @@ mod problem;
 mod reports;
 mod self_check;
 pub mod simulated;
+mod slow_disks;
 #[cfg(test)]
 mod tests;
 mod watchdog;

@@ -3,7 +3,7 @@
 //! It has its own runtime, and takes no lock that the API server or the controllers hold, so it
 //! keeps working when they hang. The rest of the server hands it a [`LocalState`] from time to time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::endpoints::EndpointSelector;
 use super::judge::{Judge, TransferCooldown, Verdict};
 use super::overruns::{Announced, OverrunWatch};
 use super::platform::{Platform, SystemPlatform};
@@ -31,7 +32,7 @@ use super::probe::Prober;
 use super::reports::Reports;
 use super::self_check::SelfCheck;
 use super::watchdog::Pulse;
-use super::{assess, problem};
+use super::{assess, problem, slow_disks};
 use crate::floating::{Holder, Interface, Readiness, SharedLease, SystemInterface};
 
 const JUDGE_INTERVAL: Duration = Duration::from_millis(250);
@@ -88,6 +89,7 @@ impl Monitor {
             state: state.subscribe(),
             probes: watch::Sender::default(),
             certificate_errors: watch::Sender::default(),
+            responding: watch::Sender::default(),
             report_changed: watch::Sender::default(),
             verdict: watch::Sender::default(),
             has_heard_peers: watch::Sender::new(false),
@@ -195,6 +197,8 @@ pub(super) struct Thread {
     probes: watch::Sender<Vec<pb::Probe>>,
     /// The errors of the last exchanges that failed with [`NetError::CertificateTime`].
     certificate_errors: watch::Sender<BTreeMap<MemberId, String>>,
+    /// The members with which the last exchange has succeeded.
+    responding: watch::Sender<BTreeSet<MemberId>>,
     /// The causes and probes of the latest report.
     report_changed: watch::Sender<(Vec<String>, Vec<pb::Probe>)>,
     verdict: watch::Sender<Verdict>,
@@ -233,6 +237,7 @@ impl Thread {
             self.store_pulse.clone(),
         );
         let mut judge = Judge::default();
+        let mut endpoints = EndpointSelector::default();
         let mut probes = self.probes.subscribe();
         let mut announced = Announced::default();
         let mut has_heard_peers = false;
@@ -245,10 +250,13 @@ impl Thread {
                 let peers = members.iter().filter(|member| member.id != raft.id);
                 overruns.learn_from(peers, &mut announced);
             }
-            let mut verdict = judge.judge(self.store.env.now_mono(), raft.id, &members);
+            let now = self.store.env.now_mono();
+            let mut verdict = judge.judge(now, raft.id, &members);
+            let responding = self.responding.borrow().clone();
+            verdict.endpoints = endpoints.select(now, &raft, &members, &responding, &verdict.unfit);
             let witnesses = members.iter().filter(|member| member.report.is_witness);
             let cannot_lead = witnesses.map(|member| member.id);
-            let cannot_lead = cannot_lead.chain(verdict.unfit.keys().copied());
+            let cannot_lead = cannot_lead.chain(verdict.unfit.iter().copied());
             self.reports.set_cannot_lead(cannot_lead.collect());
             self.add_certificate_errors(&raft, &mut verdict);
             self.publish_verdict(verdict);
@@ -276,6 +284,7 @@ impl Thread {
             is_ready: problems.all(|problem| problem.cause != Cause::NotReady),
             is_fit: self.verdict.borrow().unfit_reason.is_none(),
             is_cut_off: self.reports.is_cut_off_from_leader(),
+            slow_disk_delay: self.reports.slow_disk_delay(),
             closed_address: state.closed_address.clone(),
         }
     }
@@ -301,6 +310,7 @@ impl Thread {
         if let Some(overruns) = overruns {
             overruns.report(&mut fitness);
         }
+        slow_disks::extend_delays(&mut fitness.problems, self.reports.slow_disk_delay());
         fitness.probes.clone_from(&self.probes.borrow());
         let causes = fitness.problems.iter().map(|p| p.cause.clone()).collect();
         let summary = (causes, fitness.probes.clone());
@@ -368,7 +378,12 @@ impl Thread {
         let raft = self.store.raft_status();
         let peers = raft.members.iter().filter(|member| member.id != raft.id);
         let exchanges = peers.map(async |peer| {
-            match self.store.membership.exchange_vitals(peer.id).await {
+            let result = self.store.membership.exchange_vitals(peer.id).await;
+            self.responding.send_modify(|ids| {
+                ids.retain(|id| *id != peer.id && raft.members.iter().any(|m| m.id == *id));
+                ids.extend(result.is_ok().then_some(peer.id));
+            });
+            match result {
                 Err(NetError::CertificateTime { reason, .. }) => Some((peer.id, reason)),
                 // Status reports a member that is down.
                 _ => None,

@@ -49,8 +49,11 @@ impl Platform for SystemPlatform {
                 identity: Some((credentials.cert_pem.clone(), credentials.key_pem.clone())),
             };
             let client = https_client(&tls, &DialOptions::default(), None)?;
-            let status = client.get(format!("{url}{path}")).send().await?.status();
+            let response = client.get(format!("{url}{path}")).send().await?;
+            let status = response.status();
+            let path = path.split_once('?').map_or(path, |(path, _)| path);
             ensure!(status.is_success(), "{path} returned {status}");
+            response.bytes().await?;
             Ok(())
         })
     }

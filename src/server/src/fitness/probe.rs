@@ -4,6 +4,9 @@
 //! All members are probed in the same round, and the results are published together. A fault that
 //! hits all of them therefore never makes one look better than another.
 //!
+//! One observer cannot tell a blocked API from its own blocked connections. A server therefore also
+//! probes its own API while its only observer fails, and reports the result if it is a failure.
+//!
 //! A blocked port must be noticed quickly, but a busy server must not be mistaken for a sick one. The
 //! kernel accepts a TCP connection however busy the process is. A probe therefore fails early only
 //! if there is no TCP connection, and otherwise waits much longer for the answer.
@@ -13,6 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::future::{OptionFuture, join_all};
+use kontiki_base::ids::MemberId;
 use kontiki_client::ApiConfig;
 use kontiki_proto::store::Probe;
 use kontiki_store::raft::RaftStatus;
@@ -33,6 +37,9 @@ const TCP_CONNECT_TIMEOUT: Duration = Duration::from_millis(1_250);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 /// Passes through the whole handler chain. Usual audit policies leave out `/healthz*`.
 const PROBE_PATH: &str = "/healthz/ping";
+/// The probe excludes an unknown check with a name of this length, which the response repeats. Both
+/// then need packets of the full size, which a link with a wrong MTU loses.
+const PADDING_BYTES: usize = 2_000;
 
 pub(super) struct Prober<'a> {
     pub(super) store: &'a Service,
@@ -48,7 +55,9 @@ impl Prober<'_> {
         loop {
             let raft = self.store.raft_status();
             let mut peers = self.reports.recent(&raft);
-            peers.retain(|peer| peer.id != raft.id);
+            if !fails_for_only_observer(raft.id, &peers) {
+                peers.retain(|peer| peer.id != raft.id);
+            }
             let round = peers.iter().map(|peer| self.probe(&raft, peer));
             let mut probes = join_all(round).await;
             // Confirming a failure takes seconds, in which the same fault may have reached the other
@@ -62,6 +71,7 @@ impl Prober<'_> {
                 }
                 join_all(repeats).await;
             }
+            probes.retain(|probe| probe.member_id != raft.id.get() || has_failed(probe));
             results.send_replace(probes);
             sleep(PROBE_INTERVAL).await;
         }
@@ -71,13 +81,15 @@ impl Prober<'_> {
         let api_url = Some(&peer.report.api_url).filter(|url| !url.is_empty());
         let credentials = (self.credentials)();
         let platform = self.platform;
+        let path = &format!("{PROBE_PATH}?verbose&exclude={}", "X".repeat(PADDING_BYTES));
         let api = api_url
             .zip(credentials.as_deref())
             .map(|(url, credentials)| {
-                let attempt = move || platform.get(url, PROBE_PATH, credentials);
+                let attempt = move || platform.get(url, path, credentials);
                 error_of(platform, url, attempt)
             });
-        let member = raft.members.iter().find(|member| member.id == peer.id);
+        let mut others = raft.members.iter().filter(|member| member.id != raft.id);
+        let member = others.find(|member| member.id == peer.id);
         let peer_url = member.and_then(|member| member.peer_urls.first());
         let attempt = || async { Ok(self.store.membership.probe_peer_port(peer.id).await?) };
         let peer_port = peer_url.map(|url| error_of(platform, url, attempt));
@@ -90,6 +102,16 @@ impl Prober<'_> {
             peer_error,
         }
     }
+}
+
+/// Returns whether exactly one other member probes the API of `own_id`, and fails.
+fn fails_for_only_observer(own_id: MemberId, members: &[Member]) -> bool {
+    let observers = members.iter().filter(|member| member.id != own_id);
+    let errors = observers
+        .flat_map(|observer| &observer.report.probes)
+        .filter(|probe| probe.member_id == own_id.get())
+        .filter_map(|probe| probe.api_error.as_deref());
+    matches!(Vec::from_iter(errors)[..], [error] if !error.is_empty())
 }
 
 fn has_failed(probe: &Probe) -> bool {

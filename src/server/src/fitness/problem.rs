@@ -75,6 +75,10 @@ impl Class {
     }
 }
 
+/// The delay of a problem that is never shown and never counts against its server. It only tells the
+/// other servers that this one is no better.
+pub(super) const NEVER: Duration = Duration::MAX;
+
 /// Returns a problem that is only reported.
 pub(super) fn reported(problem: Problem) -> pb::Problem {
     affecting(problem, Impact::None, Duration::ZERO)

@@ -13,6 +13,7 @@ use kontiki_store::service::Service;
 use tokio::sync::watch;
 
 use super::assess::Member;
+use super::slow_disks;
 use crate::floating::SharedLease;
 
 /// A member whose last report is older is left out, like one that is down.
@@ -77,6 +78,17 @@ impl Reports {
             .unwrap_or(0)
     }
 
+    /// See [`slow_disks::extra_delay`].
+    pub(super) fn slow_disk_delay(&self) -> Duration {
+        let now = self.env.now_mono();
+        let own = self.store.upgrade().map(|s| s.metrics.recent_sync.get());
+        let peers = self.peers.borrow();
+        let recent = peers
+            .values()
+            .filter(|(at, _)| now.since(*at) <= MAX_REPORT_AGE);
+        slow_disks::extra_delay(recent.map(|(_, v)| v.sync_micros).chain(own).collect())
+    }
+
     /// Returns whether this member has no leader, while a peer follows one that sends it no reports.
     pub(super) fn is_cut_off_from_leader(&self) -> bool {
         let Some(store) = self.store.upgrade() else {
@@ -111,6 +123,7 @@ impl Reports {
                 id: member.id,
                 name: member.name.clone(),
                 is_voter: !member.learner,
+                reaches_quorum: false,
                 clock_offset_ms: vitals.now_ms.saturating_sub(at_ms),
                 report: vitals.fitness.clone()?,
             })

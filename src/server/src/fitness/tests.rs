@@ -10,24 +10,24 @@ use kontiki_proto::store::{self as pb, Impact};
 
 use super::assess::{Member, assess};
 use super::judge::{Judge, TransferCooldown, Verdict};
-use super::problem;
+use super::{local, problem, slow_disks};
 
 const STEP: Duration = Duration::from_millis(250);
 
 /// Members with the IDs 0, 1, …, and the judge of member 0.
-struct Cluster {
-    members: Vec<Member>,
+pub(super) struct Cluster {
+    pub(super) members: Vec<Member>,
     voters: usize,
     judge: Judge,
     now: MonoTime,
 }
 
-fn id(index: usize) -> MemberId {
+pub(super) fn id(index: usize) -> MemberId {
     MemberId::new(index as u64)
 }
 
 impl Cluster {
-    fn new(size: usize) -> Self {
+    pub(super) fn new(size: usize) -> Self {
         let probe = |target: usize| pb::Probe {
             member_id: id(target).get(),
             boot_id: 0,
@@ -38,6 +38,7 @@ impl Cluster {
             id: id(index),
             name: format!("s{index}"),
             is_voter: true,
+            reaches_quorum: false,
             clock_offset_ms: 0,
             report: pb::Fitness {
                 probes: (0..size).filter(|n| *n != index).map(probe).collect(),
@@ -52,11 +53,27 @@ impl Cluster {
         }
     }
 
-    fn fail_api_probes(&mut self, observer: usize, targets: &[usize]) {
+    pub(super) fn fail_api_probes(&mut self, observer: usize, targets: &[usize]) {
         for probe in &mut self.members[observer].report.probes {
             if targets.iter().any(|n| id(*n).get() == probe.member_id) {
                 probe.api_error = Some("timeout".into());
             }
+        }
+    }
+
+    fn fail_peer_probes(&mut self, observer: usize, targets: &[usize]) {
+        for probe in &mut self.members[observer].report.probes {
+            if targets.iter().any(|n| id(*n).get() == probe.member_id) {
+                probe.peer_error = Some("timeout".into());
+            }
+        }
+    }
+
+    /// Returns a cluster of three voters, of which the last is off.
+    fn with_one_off() -> Self {
+        Self {
+            voters: 3,
+            ..Self::new(2)
         }
     }
 
@@ -123,7 +140,7 @@ fn blamed(verdict: &Verdict) -> Vec<(u64, &str)> {
 }
 
 fn unfit(verdict: &Verdict) -> Vec<u64> {
-    verdict.unfit.keys().map(|id| id.get()).collect()
+    verdict.unfit.iter().map(|id| id.get()).collect()
 }
 
 fn successors(verdict: &Verdict) -> Vec<u64> {
@@ -169,6 +186,101 @@ fn one_broken_link_is_reported_and_changes_nothing() {
     cluster.fail_api_probes(1, &[0]);
     cluster.assert_nobody_steps_aside_for(10_000);
     assert_eq!(blamed(&cluster.settle()), [(1, "cannot-reach-peers")]);
+}
+
+#[test]
+fn only_observer_does_not_convict_the_other_server() {
+    for fail in [Cluster::fail_api_probes, Cluster::fail_peer_probes] {
+        let mut cluster = Cluster::with_one_off();
+        fail(&mut cluster, 0, &[1]);
+        cluster.assert_nobody_steps_aside_for(10_000);
+        assert_eq!(blamed(&cluster.settle()), [(0, "cannot-reach-peers")]);
+    }
+}
+
+#[test]
+fn server_that_cannot_reach_its_own_api_confirms_the_only_observer() {
+    let mut cluster = Cluster::with_one_off();
+    cluster.fail_api_probes(1, &[0]);
+    cluster.members[0].report.probes.push(pb::Probe {
+        member_id: id(0).get(),
+        api_error: Some("timeout".into()),
+        ..pb::Probe::default()
+    });
+    let verdict = cluster.settle();
+    assert_eq!(blamed(&verdict), [(0, "api-unreachable")]);
+    assert_eq!(unfit(&verdict), [0]);
+    cluster.fail_api_probes(0, &[1]);
+    cluster.assert_nobody_steps_aside_for(10_000);
+}
+
+#[test]
+fn follower_that_cannot_call_the_only_other_server_steps_aside() {
+    let mut cluster = Cluster::with_one_off();
+    cluster.fail_peer_probes(1, &[0]);
+    cluster.add_problem(1, Cause::NoLeader, Impact::Failed);
+    assert_eq!(unfit(&cluster.settle()), [1]);
+}
+
+#[test]
+fn broken_link_does_not_convict_a_second_server() {
+    let mut cluster = Cluster::new(3);
+    cluster.fail_api_probes(0, &[1, 2]);
+    cluster.fail_api_probes(1, &[2]);
+    assert_eq!(unfit(&cluster.settle()), [2]);
+}
+
+#[test]
+fn majority_with_an_outbound_rule_does_not_convict_servers_that_reach_each_other() {
+    let mut cluster = Cluster::new(5);
+    for observer in 0..3 {
+        cluster.fail_api_probes(observer, &[0, 1, 2, 3, 4]);
+    }
+    assert_eq!(unfit(&cluster.settle()), [0, 1, 2]);
+}
+
+#[test]
+fn leadership_does_not_go_to_a_server_that_reaches_no_quorum() {
+    let mut cluster = Cluster::new(5);
+    cluster.add_problem(0, Cause::Memory, Impact::Degraded);
+    for spoke in &mut cluster.members[1..] {
+        spoke.report.probes.truncate(1);
+    }
+    assert_eq!(successors(&cluster.settle()), [0_u64; 0]);
+}
+
+#[test]
+fn dependency_that_has_also_failed_for_the_others_changes_nothing() {
+    let mut cluster = Cluster::new(3);
+    cluster.add_problem(0, Cause::Webhook, Impact::Degraded);
+    cluster.add_problem(1, Cause::Webhook, Impact::None);
+    cluster.add_problem(2, Cause::Webhook, Impact::None);
+    cluster.assert_nobody_steps_aside_for(10_000);
+}
+
+#[test]
+fn servers_on_equally_slow_disks_get_time_to_catch_up() {
+    for cause in [Cause::Behind, Cause::NoLeader, Cause::NotReady] {
+        let mut cluster = Cluster::new(3);
+        cluster.add_problem(0, cause, Impact::Failed);
+        let extra = slow_disks::extra_delay(vec![600_000; 3]);
+        slow_disks::extend_delays(&mut cluster.members[0].report.problems, extra);
+        cluster.assert_nobody_steps_aside_for(12_000);
+        assert_eq!(unfit(&cluster.settle()), [0]);
+    }
+}
+
+#[test]
+fn webhook_that_affects_no_request_is_only_reported() {
+    let problem = Problem::new(Cause::Webhook, "", "");
+    for (affects_requests, expected) in [(false, &[][..]), (true, &[0])] {
+        let mut cluster = Cluster::new(3);
+        cluster.members[0].report.problems =
+            local::webhook_problems("w", problem.clone(), affects_requests);
+        let verdict = cluster.run(60_000).pop().unwrap();
+        assert_eq!(blamed(&verdict), [(0, "webhook")]);
+        assert_eq!(unfit(&verdict), expected);
+    }
 }
 
 #[test]

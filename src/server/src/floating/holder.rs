@@ -74,6 +74,8 @@ pub(crate) struct Readiness {
     pub(crate) is_fit: bool,
     /// Whether other members follow a leader from which it hears nothing.
     pub(crate) is_cut_off: bool,
+    /// How much longer than usual members may disagree about the leader, because disks are slow.
+    pub(crate) slow_disk_delay: Duration,
     /// See `ApiHandle::closed_address`.
     pub(crate) closed_address: Option<watch::Sender<Option<IpAddr>>>,
 }
@@ -164,7 +166,8 @@ impl<'a> Holder<'a> {
         let now = self.now();
         let since = self.cut_off_since.unwrap_or(now);
         self.cut_off_since = readiness.is_cut_off.then_some(since);
-        let is_cut_off = readiness.is_cut_off && now.since(since) >= CUT_OFF_DELAY;
+        let delay = CUT_OFF_DELAY + readiness.slow_disk_delay;
+        let is_cut_off = readiness.is_cut_off && now.since(since) >= delay;
         if !readiness.is_serving || self.error.is_some() || is_cut_off {
             Candidacy::None
         } else if readiness.is_fit && (readiness.is_ready || self.shared.lease.lock().holds()) {

@@ -226,7 +226,10 @@ impl Lease {
             }
         }
         let is_resting = now < self.rests_until;
-        let candidacy = if is_resting {
+        // A server that cannot get a majority must not outrank one that can.
+        let is_heard = |id: MemberId| id == own_id || self.recent_reports(now).any(|r| r.0 == id);
+        let hears_majority = voters.iter().filter(|id| is_heard(**id)).count() * 2 > voters.len();
+        let candidacy = if is_resting || !hears_majority {
             Candidacy::None
         } else {
             candidacy

@@ -278,3 +278,19 @@ fn restarted_member_does_not_grant_what_it_may_have_promised() {
     world.run_for(2 * GRANT_DURATION);
     assert_eq!(world.owners, [0, 1]);
 }
+
+#[test]
+fn address_stays_with_the_only_server_that_hears_a_majority() {
+    let hub = 4;
+    let mut world = World::new(5, 0);
+    for from in 0..hub {
+        world.cut_links.extend((0..hub).map(|to| (from, to)));
+    }
+    world.run_for(GRANT_DURATION + Duration::from_secs(1));
+    assert_eq!(world.owner(), Some(hub));
+    world.members[hub].candidacy = Candidacy::Unfit;
+    for _ in 0..4 {
+        world.run_for(GRANT_DURATION);
+        assert_eq!(world.owner(), Some(hub));
+    }
+}

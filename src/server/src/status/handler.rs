@@ -119,7 +119,7 @@ async fn build_report(
             role,
             votes: !member.learner,
             vitals,
-            unfit: verdict.unfit.contains_key(&member.id),
+            unfit: verdict.unfit.contains(&member.id),
             floating_address: reported.and_then(floating_address),
         }
     });
