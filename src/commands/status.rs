@@ -117,7 +117,7 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
             &BTreeMap::new(),
         );
     }
-    let has_quorum = report.problems.iter().all(|p| p.cause != Cause::NoQuorum);
+    let has_quorum = !report.is_stale();
     print_table(
         "NODE READY ADDRESS CPU MEMORY VERSION",
         report.nodes.iter().map(|node| node_row(node, has_quorum)),

@@ -36,7 +36,8 @@ pub(super) fn problems(report: &StatusReport, reported: &[Problem]) -> Vec<Probl
         if member.role == Role::Down {
             problems.retain(is_explained);
             if problems.is_empty() {
-                problems.push(down_problem(member));
+                let doubtful_observer = quorum.is_some().then_some(&*report.server);
+                problems.push(down_problem(member, doubtful_observer));
             }
             return problems;
         }
@@ -46,7 +47,9 @@ pub(super) fn problems(report: &StatusReport, reported: &[Problem]) -> Vec<Probl
         problems
     };
     let members = report.members.iter().flat_map(of_member);
-    let nodes = report.nodes.iter().flat_map(|node| {
+    // A server without a leader knows only what was true of the nodes when it last had one.
+    let nodes = report.nodes.iter().filter(|_| quorum.is_none());
+    let nodes = nodes.flat_map(|node| {
         let name = &node.name;
         node.troubles.iter().map(move |issue| {
             let remedy = format!("kubectl describe node {name}");
@@ -86,32 +89,50 @@ fn floating_address_problem(report: &StatusReport) -> Option<Problem> {
     })
 }
 
+/// Returns why the reporting server cannot accept writes. It speaks for the whole cluster only if it
+/// has heard from a majority.
 fn quorum_problem(report: &StatusReport) -> Option<Problem> {
-    let voters = || report.members.iter().filter(|member| member.votes);
-    let voter_count = voters().count();
-    let reachable = voters().filter(|member| member.role != Role::Down).count();
-    if reachable <= voter_count / 2 {
-        let description = format!(
-            "{} reaches {reachable} of {voter_count} voters and needs {}: the cluster cannot \
-             accept writes, but pods keep running",
-            report.server,
-            voter_count / 2 + 1
-        );
+    let server = &report.server;
+    let voter_count = report.members.iter().filter(|member| member.votes).count();
+    let reachable = || report.members.iter().filter(|m| m.role != Role::Down);
+    let reached = reachable().filter(|member| member.votes).count();
+    let needed = voter_count / 2 + 1;
+    // A follower needs only its leader.
+    if reachable().any(|m| m.role == Role::Leader && (m.name != *server || reached >= needed)) {
+        return None;
+    }
+    let followers: Vec<(&String, &String)> = reachable()
+        .filter_map(|member| Some((&member.name, &member.vitals.as_ref()?.leader)))
+        .filter(|(_, leader)| !leader.is_empty())
+        .collect();
+    let has_leader = followers.iter().any(|(name, _)| *name == server);
+    let mut others = followers.iter().filter(|(_, leader)| *leader != server);
+    if let Some((follower, leader)) = others.next().filter(|_| !has_leader) {
+        return Some(Problem::new(
+            server,
+            Cause::NoLeader,
+            format!(
+                "{server} has no leader and cannot accept writes, but {follower} follows the \
+                 leader {leader}"
+            ),
+            format!("use another server, and check the network between {server} and {leader}"),
+        ));
+    }
+    if reached < needed {
         return Some(Problem::new(
             "",
             Cause::NoQuorum,
-            description,
-            "start the servers that are down; if they are permanently lost, run on the last \
-             server: kontiki server install --recover",
+            format!(
+                "{server} reaches {reached} of {voter_count} voters and needs {needed}, so it \
+                 cannot accept writes; it does not know whether the others can"
+            ),
+            "ask another server, or start those that are down; pods keep running. Only if the \
+             others are permanently lost, run on the last server: kontiki server install --recover",
         ));
     }
-    voters().all(|member| member.role != Role::Leader).then(|| {
-        Problem::new(
-            "",
-            Cause::NoLeader,
-            "the cluster has no leader".into(),
-            "kontiki why leader",
-        )
+    (!has_leader).then(|| {
+        let description = "the cluster has no leader".into();
+        Problem::new("", Cause::NoLeader, description, "kontiki why leader")
     })
 }
 
@@ -148,7 +169,13 @@ fn backup_problem(name: &str, backup: &Backup, now: i64) -> Option<Problem> {
     })
 }
 
-fn down_problem(Member { name, address, .. }: &Member) -> Problem {
+/// `observer` names the reporting server if that may be the one that is cut off.
+fn down_problem(Member { name, address, .. }: &Member, observer: Option<&str>) -> Problem {
+    if let Some(observer) = observer {
+        let description = format!("{name} is unreachable at {address} from {observer}");
+        let remedy = "start it, or check the network between the two";
+        return Problem::new(name, Cause::Unreachable, description, remedy);
+    }
     let remedy = format!(
         "start it, or check that its peers can reach it; if it is permanently lost, join a new \
          server of that name with --replace, or run: kontiki machine remove {name} (`kontiki \
@@ -332,6 +359,63 @@ mod tests {
                 [0]
             .starts_with("a reaches 1 of 3 voters and needs 2")
         );
+    }
+
+    /// Returns the problems in the report of `a`, in which each member is `None` if it is down, and
+    /// otherwise names its leader.
+    fn problems_with_leaders(leaders: &[Option<&str>]) -> Vec<String> {
+        let member = |(name, leader): (char, &Option<&str>)| {
+            let role = match leader {
+                None => "down",
+                Some(leader) if leader.starts_with(name) => "leader",
+                Some(_) => "follower",
+            };
+            serde_json::json!({
+                "name": name,
+                "address": "x",
+                "votes": true,
+                "role": role,
+                "vitals": leader.map(|leader| serde_json::json!({"leader": leader})),
+            })
+        };
+        let report = serde_json::json!({
+            "server": "a",
+            "members": Vec::from_iter(('a'..).zip(leaders).map(member)),
+            "nodes": [{"name": "n", "troubles": ["is not ready"]}],
+        });
+        let problems = problems(&serde_json::from_value(report).unwrap(), &[]);
+        problems.into_iter().map(|problem| problem.what).collect()
+    }
+
+    #[test]
+    fn server_that_is_cut_off_speaks_only_for_itself() {
+        assert_eq!(
+            problems_with_leaders(&[Some(""), None, None]),
+            [
+                "a reaches 1 of 3 voters and needs 2, so it cannot accept writes; it does not \
+                 know whether the others can",
+                "b is unreachable at x from a",
+                "c is unreachable at x from a",
+            ]
+        );
+    }
+
+    #[test]
+    fn leader_that_only_the_reporting_server_has_lost_is_named() {
+        assert_eq!(
+            problems_with_leaders(&[Some(""), None, Some("b")]),
+            [
+                "a has no leader and cannot accept writes, but c follows the leader b",
+                "b is unreachable at x from a",
+            ]
+        );
+    }
+
+    #[test]
+    fn server_that_reaches_only_the_leader_does_not_report_a_lost_quorum() {
+        let problems = problems_with_leaders(&[Some("b"), Some("b"), None, None, None]);
+        assert_eq!(problems[0], "c is unreachable at x");
+        assert_eq!(problems[3], "n is not ready");
     }
 
     #[test]

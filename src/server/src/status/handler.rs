@@ -112,7 +112,8 @@ async fn build_report(
             }
             Some(_) => Role::Follower,
         };
-        let vitals = reported.map(|reported| convert_vitals(reported, max_applied, &query_window));
+        let vitals =
+            reported.map(|reported| convert_vitals(reported, &raft, max_applied, &query_window));
         Member {
             name: member.name.clone(),
             address: member.peer_urls.join(","),
@@ -191,10 +192,14 @@ fn recent_elections(
 /// clock within it counts as no skew.
 fn convert_vitals(
     reported: &pb::Vitals,
+    raft: &RaftStatus,
     max_applied: u64,
     query_window: &RangeInclusive<i64>,
 ) -> Vitals {
+    let mut members = raft.members.iter();
+    let leader = members.find(|member| member.id.get() == reported.leader_id);
     Vitals {
+        leader: leader.map(|member| member.name.clone()).unwrap_or_default(),
         version: reported.version.clone(),
         term: reported.term,
         applied: reported.applied_index,

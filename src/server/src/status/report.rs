@@ -23,6 +23,16 @@ pub struct StatusReport {
     pub(crate) elections: Vec<Election>,
 }
 
+impl StatusReport {
+    /// Returns whether the reporting server sees no changes, so that its view of the nodes is old.
+    pub fn is_stale(&self) -> bool {
+        self.problems.iter().any(|problem| {
+            let is_own = problem.machine.is_empty() || problem.machine == self.server;
+            is_own && (problem.cause == Cause::NoQuorum || problem.cause == Cause::NoLeader)
+        })
+    }
+}
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Election {
@@ -74,6 +84,8 @@ pub struct FloatingAddress {
 pub struct Vitals {
     pub version: String,
     pub term: u64,
+    /// The name of the leader that it follows, or its own if it leads. Empty if it has no leader.
+    pub(crate) leader: String,
     pub applied: u64,
     /// Number of entries behind the most advanced member.
     pub lag: u64,
