@@ -9,8 +9,10 @@
 //! - `command`: obtains a certificate and writes the kubeconfig.
 //! - `credential`: the exec credential plugin.
 //! - `proxy`: forwards each connection to a server that is ready.
+//! - `failover`: closes the connections to a server that has lost power.
 
 pub mod command;
 pub mod credential;
+mod failover;
 mod profile;
 mod proxy;
