@@ -25,6 +25,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for a deleted namespace to disappear, including the grace period of its pods.
 const NAMESPACE_DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 
+const UNCORDON_TIMEOUT: Duration = Duration::from_secs(60);
+const UNCORDON_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// The HTTP/2 keep-alive interval. Also used as the keep-alive and connect timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -115,8 +118,29 @@ impl ExternalCluster {
         )
     }
 
-    /// Cordons or uncordons a node.
-    pub(crate) async fn set_unschedulable(&self, node: &str, unschedulable: bool) -> Result<()> {
+    pub(super) async fn cordon(&self, node: &str) -> Result<()> {
+        Ok(self.set_unschedulable(node, true).await?)
+    }
+
+    /// Uncordons a node, and keeps trying for a while, because nothing else reverts a cordon.
+    /// Succeeds if the node does not exist.
+    pub(super) async fn uncordon(&self, node: &str) -> Result<()> {
+        let env = self.client.env();
+        let started_at = env.now_mono();
+        loop {
+            match self.set_unschedulable(node, false).await {
+                Err(error) if error.code != Code::NotFound => {
+                    if env.now_mono().since(started_at) >= UNCORDON_TIMEOUT {
+                        bail!("cannot uncordon node {node}: {error}; run: kubectl uncordon {node}");
+                    }
+                }
+                _ => return Ok(()),
+            }
+            env.sleep(UNCORDON_RETRY_DELAY).await;
+        }
+    }
+
+    async fn set_unschedulable(&self, node: &str, unschedulable: bool) -> Result<(), ApiError> {
         let patch = json!({ "spec": { "unschedulable": unschedulable } });
         let key = ObjectKey::new("", node);
         self.client

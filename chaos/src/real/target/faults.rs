@@ -193,7 +193,7 @@ impl ExternalInjector<'_> {
             FAULT_DURATION + UNDO_GRACE_PERIOD,
             &argv,
         );
-        self.cluster.set_unschedulable(&node, true).await?;
+        self.cluster.cordon(&node).await?;
         let cordoned = self
             .cluster
             .node_state(&node)
@@ -209,7 +209,7 @@ impl ExternalInjector<'_> {
             evicted += usize::from(self.cluster.evict(self.namespace, pod).await.is_ok());
         }
         self.run.env.sleep(FAULT_DURATION).await;
-        self.cluster.set_unschedulable(&node, false).await?;
+        self.cluster.uncordon(&node).await?;
         self.watchdog.disarm(lease);
         if cordoned? {
             Ok(format!(

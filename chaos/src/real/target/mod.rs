@@ -278,7 +278,7 @@ pub(crate) async fn undo(kind: &str, kubeconfig: &Path, name: &str) -> Result<()
     let cluster = ExternalCluster::from_kubeconfig(kubeconfig, Arc::new(SystemEnv::new())).await?;
     match kind {
         "namespace" => cluster.delete_namespace(name).await,
-        "cordon" => cluster.set_unschedulable(name, false).await,
+        "cordon" => cluster.uncordon(name).await,
         other => anyhow::bail!("cannot undo {other:?}: expected `namespace` or `cordon`"),
     }
 }
