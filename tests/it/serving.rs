@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kontiki_local::host::netns;
 use kontiki_skip::{have, have_root};
@@ -12,6 +12,7 @@ use kontiki_tests::machine::Machine;
 use kontiki_wait::blocking::until_ok;
 use nix::sys::signal::Signal;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::machines::join_commands;
 
