@@ -1,8 +1,10 @@
 //! A witness: a Raft voter with a full copy of the store, but no API server or controllers.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use kontiki_base::kv::KvError;
 use kontiki_cluster::lifecycle::records::{Records, SERVERS_PREFIX, ServerRecord, server_key};
 use kontiki_store::server::StoreHandle;
 use tokio::sync::watch;
@@ -13,6 +15,7 @@ use crate::store_runtime::{reload_on_hangup, wait_for_failure};
 use crate::tasks::ServerLifecycle;
 
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const REFUSED_TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the witness until the process is terminated or the store fails.
 pub(crate) async fn run(
@@ -68,12 +71,21 @@ async fn transfer_leadership_away(records: Records, verdict: watch::Receiver<Ver
             .iter()
             .filter(|(id, _)| has_api(*id) && is_voter(*id) && reachable.contains(id));
         let is_fit = |id| !verdict.borrow().unfit.contains(&id);
-        if let Some((successor, _)) = candidates.max_by_key(|(id, matched)| (is_fit(*id), *matched))
-            && let Err(error) = records.0.consensus.transfer_leader(*successor).await
-        {
+        let mut candidates = Vec::from_iter(candidates);
+        candidates.sort_by_key(|(id, matched)| Reverse((is_fit(*id), *matched)));
+        let mut pause = TRANSFER_RETRY_INTERVAL;
+        for (successor, _) in candidates {
+            let Err(error) = records.0.consensus.transfer_leader(*successor).await else {
+                break;
+            };
             tracing::info!(%error, "the witness could not transfer leadership; retrying");
+            // The store refuses a successor that reaches no quorum. Another server may.
+            if !matches!(error, KvError::Unavailable(_)) {
+                break;
+            }
+            pause = REFUSED_TRANSFER_RETRY_INTERVAL;
         }
-        tokio::time::sleep(TRANSFER_RETRY_INTERVAL).await;
+        tokio::time::sleep(pause).await;
     }
     // Raft has stopped. Another branch in `run` reports the reason.
     std::future::pending().await
