@@ -5,7 +5,10 @@
 //! Each agent starts its own standby, and sends it heartbeats. The standby acts only while they are
 //! missing. It exits when the next agent serves DNS, or the agent is uninstalled.
 
+use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kontiki_base::env::Env;
@@ -16,6 +19,10 @@ use crate::load_balancer;
 
 /// The takeover must come well before a resolver gives up, which takes at least a second.
 const MISSED_HEARTBEATS: u32 = 3;
+
+/// The standby cannot learn that a Service was deleted. By default, a silent node's pods are evicted
+/// after this long too.
+const MAX_ADDRESS_HOLD: Duration = Duration::from_mins(5);
 
 /// Runs until the standby is no longer needed. `settings` is the JSON that the agent has passed.
 ///
@@ -36,7 +43,14 @@ pub async fn run(agent_pid: u32, settings: &str, env: Arc<dyn Env>) -> Result<()
         tokio::select! {
             _ = heartbeats.recv() => {}
             served = dns.serve() => return served.context("the standby cannot serve cluster DNS"),
-            never = load_balancer::keep(&dns.settings.data_dir, env.as_ref()) => match never {},
+            never = keep_addresses(&dns.settings.data_dir, env.as_ref()) => match never {},
         }
+    }
+}
+
+async fn keep_addresses(data_dir: &Path, env: &dyn Env) -> Infallible {
+    tokio::select! {
+        never = load_balancer::keep(data_dir, env) => never,
+        () = env.sleep(MAX_ADDRESS_HOLD) => std::future::pending().await,
     }
 }

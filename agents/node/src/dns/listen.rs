@@ -79,13 +79,15 @@ pub(super) async fn serve_udp(
     }
 }
 
-/// Accepts and serves TCP connections. Never returns.
+/// Accepts and serves TCP connections. Never returns. Once the future is dropped, a connection is
+/// closed after its next response, because nothing keeps `handler` up to date any more.
 pub(super) async fn serve_tcp(
     listener: &TcpListener,
     handler: &Arc<QueryHandler>,
     env: &Arc<dyn Env>,
 ) {
     let connections = Arc::new(Semaphore::new(limits::MAX_DNS_CONNECTIONS));
+    let listening = Arc::new(());
     let mut clients: BTreeMap<IpAddr, Arc<Semaphore>> = BTreeMap::new();
     loop {
         // The semaphore is never closed.
@@ -108,10 +110,11 @@ pub(super) async fn serve_tcp(
                 };
                 let handler = Arc::clone(handler);
                 let task_env = Arc::clone(env);
+                let listening = Arc::downgrade(&listening);
                 let task = async move {
                     let _permit = permit;
                     let _client_permit = client_permit;
-                    serve_connection(stream, from.ip(), &handler, &task_env).await;
+                    serve_connection(stream, from.ip(), &handler, &listening, &task_env).await;
                 };
                 env.spawn("DNS TCP connection", Box::pin(task));
             }
@@ -128,6 +131,7 @@ async fn serve_connection(
     mut stream: TcpStream,
     client: IpAddr,
     handler: &QueryHandler,
+    listening: &Weak<()>,
     env: &Arc<dyn Env>,
 ) {
     loop {
@@ -147,7 +151,7 @@ async fn serve_connection(
             sent = stream.write_all(&response) => sent,
             () = env.sleep(IDLE_TIMEOUT) => return,
         };
-        if sent.is_err() {
+        if sent.is_err() || listening.strong_count() == 0 {
             return;
         }
     }

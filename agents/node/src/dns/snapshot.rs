@@ -45,6 +45,12 @@ pub(super) async fn save_changes(
             delay += Duration::from_secs((bytes.len() / BYTES_PER_SECOND) as u64);
             if let Err(error) = write_atomically(&file, &bytes).await {
                 tracing::warn!(file = %file.display(), %error, "cannot save the cluster DNS snapshot");
+                // The standby would answer from the old file, however outdated it becomes.
+                if let Err(error) = tokio::fs::remove_file(&file).await
+                    && error.kind() != io::ErrorKind::NotFound
+                {
+                    tracing::warn!(%error, "cannot remove the outdated cluster DNS snapshot");
+                }
                 unsaved = Some(bytes);
                 delay = MAX_SAVE_INTERVAL;
             }

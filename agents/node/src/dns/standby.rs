@@ -2,10 +2,12 @@
 //! standard input and output. Queries wait in the sockets until one of the two processes reads them.
 
 use std::convert::Infallible;
-use std::io;
+use std::fs::File;
+use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::process::parent_id;
-use std::process::ExitStatus;
+use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +31,9 @@ const RETIREMENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a retired standby reads the queries that were already in its socket.
 const LINGER: Duration = Duration::from_millis(100);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// Names the chain of the latest agent's standby. It retires the previous standby even if that agent
+/// cannot install its rules.
+const LATEST_STANDBY_FILE: &str = "standby";
 
 /// Keeps a standby running, and sends it heartbeats. Poll this in the task that reads the sockets,
 /// so that the heartbeats stop when that task does. The standby outlives the future.
@@ -38,6 +43,10 @@ pub(super) async fn supervise(
     tcp: &TcpListener,
     env: &dyn Env,
 ) -> Infallible {
+    let file = settings.data_dir.join(LATEST_STANDBY_FILE);
+    if let Err(error) = tokio::fs::write(&file, &settings.standby_chain).await {
+        tracing::warn!(file = %file.display(), %error, "cannot tell the previous standby to exit");
+    }
     loop {
         match run_child(settings, udp, tcp, env).await {
             Ok(status) => tracing::warn!(%status, "the standby process has exited; restarting it"),
@@ -54,15 +63,24 @@ async fn run_child(
     env: &dyn Env,
 ) -> io::Result<ExitStatus> {
     // `/proc/self/exe` is the agent's own binary even if an upgrade has replaced the file.
-    let mut child = Command::new("/proc/self/exe")
+    let mut command = Command::new("/proc/self/exe");
+    command
         .arg0("kontiki")
         .arg("standby")
         .arg(std::process::id().to_string())
         .arg(serde_json::to_string(settings)?)
         .stdin(udp.as_fd().try_clone_to_owned()?)
-        .stdout(tcp.as_fd().try_clone_to_owned()?)
-        .process_group(0)
-        .spawn()?;
+        .stdout(tcp.as_fd().try_clone_to_owned()?);
+    // A supervisor may signal the agent's whole group. Ctrl-C in a terminal must end both.
+    if !io::stdin().is_terminal() {
+        command.process_group(0);
+    }
+    // The reader of a pipe would wait for the standby after the agent has exited.
+    let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
+    if stderr.metadata()?.file_type().is_fifo() {
+        command.stderr(Stdio::null());
+    }
+    let mut child = command.spawn()?;
     loop {
         if let Some(pid) = child.id()
             && let Err(error) = kill(Pid::from_raw(pid.cast_signed()), HEARTBEAT)
@@ -137,10 +155,18 @@ impl StandbyServer {
         Ok(())
     }
 
-    /// Waits until the standby's chain is gone, and then leaves new queries to the next agent.
+    /// Returns whether this standby's agent has exited, and another one serves DNS.
+    async fn has_successor(&self) -> bool {
+        let file = self.settings.data_dir.join(LATEST_STANDBY_FILE);
+        let latest = tokio::fs::read_to_string(file).await;
+        parent_id() != self.agent_pid
+            && latest.is_ok_and(|chain| chain != self.settings.standby_chain)
+    }
+
+    /// Waits until the standby is no longer needed, and then leaves new queries to the next agent.
     async fn retire(&self, udp: &UdpSocket) -> io::Result<()> {
         // A check that fails says nothing about the chain.
-        while self.canary.is_in_place().await.unwrap_or(true) {
+        while self.canary.is_in_place().await.unwrap_or(true) && !self.has_successor().await {
             self.env.sleep(RETIREMENT_CHECK_INTERVAL).await;
         }
         // An agent that is only stalled still needs the socket.

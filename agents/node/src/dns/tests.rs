@@ -42,6 +42,7 @@ struct Fixture {
     handler: Arc<QueryHandler>,
     metrics: Arc<DnsMetrics>,
     address: SocketAddr,
+    listeners: tokio::task::JoinHandle<((), ())>,
 }
 
 impl Fixture {
@@ -61,7 +62,7 @@ impl Fixture {
         let (udp, tcp) = bind_free_port().await;
         let address = udp.local_addr().unwrap();
         let task_handler = Arc::clone(&handler);
-        tokio::spawn(async move {
+        let listeners = tokio::spawn(async move {
             tokio::join!(
                 listen::serve_udp(Arc::new(udp), &task_handler, &env),
                 listen::serve_tcp(&tcp, &task_handler, &env)
@@ -72,6 +73,7 @@ impl Fixture {
             handler,
             metrics,
             address,
+            listeners,
         }
     }
 
@@ -636,4 +638,22 @@ async fn one_client_cannot_hold_all_tcp_connections() {
         .len(),
         1
     );
+}
+
+#[tokio::test]
+async fn connection_gets_one_more_response_after_its_server_has_stopped() {
+    let fixture = Fixture::new().await;
+    let query = query_message("web.d.svc.cluster.local", RecordType::A);
+    let mut stream = TcpStream::connect(fixture.address).await.unwrap();
+    exchange_tcp(&mut stream, &query).await;
+    fixture.listeners.abort();
+    fixture.listeners.await.unwrap_err();
+    exchange_tcp(&mut stream, &query).await;
+    let bytes = query.to_vec().unwrap();
+    let framed = [&(bytes.len() as u16).to_be_bytes(), bytes.as_slice()].concat();
+    let answered = async {
+        stream.write_all(&framed).await?;
+        stream.read_u16().await
+    };
+    answered.await.unwrap_err();
 }

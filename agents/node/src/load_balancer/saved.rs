@@ -2,7 +2,7 @@
 //! that is stalled or stopped, and a new agent until a server responds.
 //!
 //! The saved list may be outdated. So only an address that the kernel still has is kept, and it is
-//! given up for good when another machine claims it.
+//! given up for good when another node claims it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -101,10 +101,12 @@ async fn keep_on_link(
         };
         let claim = claim.inspect_err(|error| tracing::debug!(%error, "the link has gone down"));
         let Ok(claim) = claim else { continue };
+        // Only an agent's announcement has a revision. An outdated holder's kernel sends none.
+        let Some(other) = claim.revision else {
+            continue;
+        };
         match addresses.get(&claim.address) {
-            Some(&own) if claim.revision.is_some_and(|other| other < own) => {
-                announce(claim.address, own)
-            }
+            Some(&own) if other < own => announce(claim.address, own),
             Some(_) => {
                 addresses.remove(&claim.address);
                 release(netlink, device, claim.address).await;

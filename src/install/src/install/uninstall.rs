@@ -49,6 +49,7 @@ const AGENT_FILES: &[&str] = &[
     "pki",
     "plugins",
     "plugins_registry",
+    "standby",
     "pod-resources",
     "pods",
     "volumes",
