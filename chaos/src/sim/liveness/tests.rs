@@ -69,6 +69,21 @@ fn slow_disks_elect_a_leader_in_one_term() {
 }
 
 #[test]
+fn long_stall_during_an_election_is_forgotten() {
+    outage(3, async |testbed| {
+        let [leader, first, second] = roles(testbed);
+        let mut stalled = Conditions::healthy(3);
+        stalled.machines[leader].process = Process::Killed;
+        let mut recovered = stalled.clone();
+        stalled.machines[first].fsync = None;
+        stalled.machines[second].fsync = Some(Duration::from_secs(50));
+        hold(testbed, stalled, Duration::from_secs(110)).await;
+        recovered.machines[first].fsync = Some(Duration::from_millis(10));
+        settle(testbed, recovered, false).await
+    });
+}
+
+#[test]
 fn brief_stall_of_the_leaders_disk_causes_no_election() {
     outage(3, async |testbed| {
         let leader = testbed.leader;

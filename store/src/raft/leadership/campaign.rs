@@ -192,6 +192,7 @@ impl Campaigner {
         });
         if after_lease.is_some_and(|deadline| deadline > inner.now()) {
             self.refused_since = None;
+            inner.nomination.clear();
         }
         let after_election = self
             .election
@@ -251,8 +252,11 @@ impl Campaigner {
         let quorum = survey::quorum_latency(state.membership.membership(), &view, Assume::Best);
         // Each of the two fsyncs can wait for an earlier one.
         let fsyncs = (own + quorum.unwrap_or(own)) * 2;
-        election.timeout = inner.timings.election.0 + fsyncs;
-        inner.now().since(election.seen_at) >= election.timeout
+        let needed = inner.timings.election.0 + fsyncs;
+        let elapsed = inner.now().since(election.seen_at);
+        // A disk that has stalled for minutes may be fast again, so the measurement is repeated.
+        election.timeout = needed.min(elapsed + survey::MEASUREMENT_AGE.1);
+        elapsed >= needed
     }
 
     async fn act(&mut self, state: &RaftState, action: Action) -> Result<()> {

@@ -26,8 +26,11 @@ static PADDING: [u8; 10_000] = [0; 10_000];
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// The time to wait for a member's own view.
 const VIEW_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// A measured fsync is repeated after this long, plus its own duration.
-const MAX_MEASUREMENT_AGE: Duration = Duration::from_millis(500);
+/// A measured fsync is repeated after its own duration, within these bounds.
+pub(super) const MEASUREMENT_AGE: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_secs(4));
+/// How long a probe waits for the disk.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(350);
 
 /// Which of the latencies in a [`View`] to trust.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,22 +66,21 @@ pub(super) fn disk_latency(view: &View, id: u64, assume: Assume) -> Option<Durat
 
 /// Returns the latency of this member's disk. If it is idle, writes to it first.
 async fn measure_disk(inner: &Inner) -> FsyncLatency {
-    let threshold = inner.fsync_meter.slow_threshold();
     let before = inner.fsync_meter.sample();
     let is_recent = before.pending.is_zero()
         && before
             .age
-            .is_some_and(|age| age < MAX_MEASUREMENT_AGE + before.last);
+            .is_some_and(|age| age < before.last.clamp(MEASUREMENT_AGE.0, MEASUREMENT_AGE.1));
     let mut has_completed = is_recent;
     // Requests must not pile up behind a disk that hangs.
-    if !is_recent && before.pending < threshold {
+    if !is_recent && before.pending < MEASUREMENT_TIMEOUT {
         let (done, result) = oneshot::channel();
         let fsync = async {
             let done = Box::new(move |result| drop(done.send(result)));
             inner.wal.rewrite_vote(done).await;
             matches!(result.await, Ok(Ok(())))
         };
-        has_completed = with_timeout(&*inner.env, threshold, fsync).await == Some(true);
+        has_completed = with_timeout(&*inner.env, MEASUREMENT_TIMEOUT, fsync).await == Some(true);
     }
     let after = inner.fsync_meter.sample();
     FsyncLatency {

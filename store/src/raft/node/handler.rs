@@ -21,6 +21,7 @@ use crate::raft::membership::{bootstrap, vitals};
 use crate::raft::peers::RolledBackError;
 use crate::raft::requests::propose::SubmitResult;
 use crate::raft::storage::{log_store, removed};
+use crate::raft::task::with_timeout;
 use crate::raft::transport::network::Network;
 use crate::raft::transport::snapshot::{self, SnapshotOffer, TransferError};
 use crate::raft::types::{LogId, Proposal, SnapshotData, TypeConfig};
@@ -29,6 +30,8 @@ use crate::raft::{types, wire};
 
 /// Delay before a member with a full disk refuses an append stream. The leader retries at once.
 const DISK_FULL_REFUSAL_DELAY: Duration = Duration::from_millis(250);
+/// Longer than the timeouts of votes and heartbeats, so their senders no longer wait.
+const DISK_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct RaftPeerHandler {
     inner: Arc<Inner>,
@@ -129,7 +132,10 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
         PeerRpc::Vote | PeerRpc::PreVote if inner.wal.is_waiting_for_space() => {
             Err(RpcError::DiskFull)
         }
-        PeerRpc::Append | PeerRpc::Heartbeat if inner.is_waiting_for_space() => {
+        // A leader must not count this member towards its quorum.
+        PeerRpc::Append | PeerRpc::Heartbeat | PeerRpc::LastVoteTerm
+            if inner.is_waiting_for_space() =>
+        {
             Err(RpcError::DiskFull)
         }
         PeerRpc::Vote | PeerRpc::PreVote => {
@@ -138,7 +144,7 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
             bootstrap::check_term(&inner.wal, request.vote.leader_id.term)?;
             peer_reports::check_vote_request(inner, &request).await?;
             let response = match rpc {
-                PeerRpc::Vote => vote(inner, &request).await?,
+                PeerRpc::Vote => wait_for_disk(inner, vote(inner, &request)).await?,
                 _ => pre_vote::answer(inner, &request),
             };
             Ok(wire::encode_vote_response(&response))
@@ -151,7 +157,7 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
                 .record_leader_contact(request.vote.leader_id.term);
             inner.lease.renew(request.vote.leader_id.term, inner.now());
             let leader = MemberId::new(request.vote.leader_id.voted_for);
-            let result = append_one(inner, request).await?;
+            let result = wait_for_disk(inner, append_one(inner, request)).await?;
             // A heartbeat names the last entry that this member has acknowledged.
             if rpc == PeerRpc::Heartbeat && matches!(result, Err(StreamAppendError::Conflict(_))) {
                 inner.peers.mark_rolled_back(leader, inner.now());
@@ -238,6 +244,16 @@ async fn serve_stream(
         PeerRpc::Probe => Ok(survey::serve_probe(inner, stream).await?),
         other => Err(RpcError::NotStreaming(other)),
     }
+}
+
+/// Gives up on a call that waits for an fsync. Such calls would otherwise pile up behind a disk that
+/// hangs, until their connection accepts no others.
+async fn wait_for_disk<T>(
+    inner: &Inner,
+    call: impl Future<Output = Result<T, RpcError>>,
+) -> Result<T, RpcError> {
+    let result = with_timeout(&*inner.env, DISK_WAIT_TIMEOUT, call).await;
+    result.unwrap_or(Err(KvError::Timeout.into()))
 }
 
 async fn vote(

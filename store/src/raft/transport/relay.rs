@@ -48,6 +48,11 @@ impl Nomination {
         *self.0.lock() = Some((term, hub));
     }
 
+    /// Withdraws the nomination, because a leader has been heard.
+    pub(crate) fn clear(&self) {
+        *self.0.lock() = None;
+    }
+
     /// Returns the hub that has nominated this member for `term`.
     pub(crate) fn hub(&self, term: u64) -> Option<Hub> {
         let nomination = self.0.lock();
