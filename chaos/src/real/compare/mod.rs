@@ -83,7 +83,10 @@ pub async fn run(args: &CompareArgs) -> Result<CommandResult> {
         let [kontiki, etcd] = measured.with_context(|| format!("seed {seed}"))?;
         let has_failed = kontiki > etcd + TOLERANCE;
         let mark = if has_failed { "FAILED " } else { "" };
-        println!("{mark}seed {seed}: Kontiki {kontiki:.1?}, etcd {etcd:.1?}: {conditions}");
+        println!(
+            "{mark}seed {seed}: {}: {conditions}",
+            describe([kontiki, etcd])
+        );
         failed.extend(has_failed.then_some(seed));
         totals = [totals[0] + kontiki, totals[1] + etcd];
         scenarios.push(json!({
@@ -93,8 +96,7 @@ pub async fn run(args: &CompareArgs) -> Result<CommandResult> {
             "etcdSeconds": etcd.as_secs_f64(),
         }));
     }
-    let [kontiki, etcd] = totals;
-    println!("time without writes: Kontiki {kontiki:.1?}, etcd {etcd:.1?}");
+    println!("time without writes: {}", describe(totals));
     let passed = scenarios.len() - failed.len();
     println!("verdict: {passed} of {} passed", scenarios.len());
     let verdict = match failed.is_empty() {
@@ -102,6 +104,11 @@ pub async fn run(args: &CompareArgs) -> Result<CommandResult> {
         false => Verdict::Violation,
     };
     Ok(verdict.with(json!({ "scenarios": scenarios, "failed": failed })))
+}
+
+fn describe(outages: [Duration; 2]) -> String {
+    let [kontiki, etcd] = outages.map(|outage| outage.as_secs_f64());
+    format!("Kontiki {kontiki:.1} s, etcd {etcd:.1} s")
 }
 
 /// Returns how long each store takes no writes under `conditions`, in which n0 is the leader.

@@ -19,7 +19,7 @@ use crate::real::disk::faulty_fs::{DiskFaults, FaultyFs};
 use crate::real::net::{self, Net};
 use crate::real::system::run_scope::{RUN_ID_ENV_VAR, RunScope};
 use crate::real::system::watchdog::Watchdog;
-use crate::sim::liveness::{Conditions, LinkFault, Process, SMALL_PACKET_BYTES};
+use crate::sim::liveness::{Conditions, LinkFault, Process, SMALL_PACKET_BYTES, best_commit_time};
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
@@ -105,7 +105,8 @@ impl Store {
         let count = conditions.machines.len();
         let index_of = |member: usize| (leader + member) % count;
         self.apply(conditions, index_of)?;
-        let writing = clients.spawn(async move { writers.outage(duration).await });
+        let commit_time = best_commit_time(conditions).unwrap_or_default();
+        let writing = clients.spawn(async move { writers.outage(duration, commit_time).await });
         let outage = writing.await?;
         self.prove(conditions, leader)?;
         Ok(outage)

@@ -20,7 +20,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 /// Longer than the request timeout of both stores, which therefore report most failures themselves.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A shorter pause between two acknowledged writes does not count.
+/// A shorter pause between two acknowledged writes does not count. Nor does the time of one commit.
 const MIN_OUTAGE: Duration = Duration::from_millis(500);
 
 pub(super) struct Writers {
@@ -68,7 +68,7 @@ impl Writers {
     }
 
     /// Writes through every member for `duration`, and returns the time without a success.
-    pub(super) async fn outage(&self, duration: Duration) -> Duration {
+    pub(super) async fn outage(&self, duration: Duration, commit_time: Duration) -> Duration {
         let started = Instant::now();
         let acknowledged = Arc::new(Mutex::new(vec![Duration::ZERO]));
         // The timeout of a write bounds their number.
@@ -89,13 +89,15 @@ impl Writers {
         writes.shutdown().await;
         let mut times = acknowledged.lock();
         times.push(duration);
-        time_without_writes(&times)
+        time_without_writes(&times, commit_time)
     }
 }
 
 /// Adds up the long pauses between consecutive `times`.
-fn time_without_writes(times: &[Duration]) -> Duration {
-    let pauses = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
+fn time_without_writes(times: &[Duration], commit_time: Duration) -> Duration {
+    let pauses = times
+        .windows(2)
+        .map(|pair| pair[1].saturating_sub(pair[0] + commit_time));
     pauses.filter(|pause| *pause >= MIN_OUTAGE).sum()
 }
 
@@ -106,6 +108,7 @@ mod tests {
     #[test]
     fn only_long_pauses_count_including_the_last() {
         let times = [0, 200, 1_700, 1_900, 2_300, 5_000].map(Duration::from_millis);
-        assert_eq!(time_without_writes(&times), Duration::from_millis(4_200));
+        let millis = |ms| time_without_writes(&times, Duration::from_millis(ms)).as_millis();
+        assert_eq!([millis(0), millis(1_200)], [4_200, 1_500]);
     }
 }

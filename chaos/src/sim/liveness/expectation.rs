@@ -51,8 +51,14 @@ fn link_may_work(conditions: &Conditions, from: usize, to: usize) -> bool {
 
 /// Returns whether some member has working links to a majority whose disks complete writes.
 pub(super) fn can_progress(conditions: &Conditions) -> bool {
+    best_commit_time(conditions).is_some()
+}
+
+/// Returns the commit time of the best possible leader.
+pub(crate) fn best_commit_time(conditions: &Conditions) -> Option<Duration> {
     (0..conditions.machines.len())
-        .any(|hub| commit_time(conditions, hub, |n| link_works(conditions, hub, n)).is_some())
+        .filter_map(|hub| commit_time(conditions, hub, |n| link_works(conditions, hub, n)))
+        .min()
 }
 
 /// Returns the longest fsync time of a running member. Any of them may take part in an election.

@@ -21,5 +21,6 @@ mod testbed;
 mod tests;
 
 pub(crate) use conditions::{Conditions, LinkFault, Process, SMALL_PACKET_BYTES};
+pub(crate) use expectation::best_commit_time;
 pub(crate) use run::draw_with_progress;
 pub use run::run;
