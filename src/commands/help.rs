@@ -52,7 +52,7 @@ pub(crate) const CHAOS_GROUPS: Groups = &[
     (
         "Development of Kontiki",
         &[
-            "sim", "replay", "matrix", "bench", "score", "check", "report", "doctor", "gc",
+            "sim", "replay", "matrix", "compare", "bench", "score", "check", "report", "doctor", "gc",
         ],
     ),
 ];

@@ -2,7 +2,6 @@
 //! standard input and output. Queries wait in the sockets until one of the two processes reads them.
 
 use std::convert::Infallible;
-use std::fs::File;
 use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileTypeExt as _;
@@ -76,8 +75,8 @@ async fn run_child(
         command.process_group(0);
     }
     // The reader of a pipe would wait for the standby after the agent has exited.
-    let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
-    if stderr.metadata()?.file_type().is_fifo() {
+    let stderr = tokio::fs::metadata("/proc/self/fd/2").await?;
+    if stderr.file_type().is_fifo() {
         command.stderr(Stdio::null());
     }
     let mut child = command.spawn()?;

@@ -205,6 +205,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Raft does nothing else until this returns. A vote that only names the winner of a term that
         // is already on disk promises nothing new, so it need not be waited for.
         if vote.committed && stored.is_some_and(|stored| stored.term == vote.term) {
+            // Mutant M02: the vote is not persisted.
             mutant!("M02", self.wal.vote(vote, log_failure()).await, ());
             return Ok(());
         }
