@@ -54,6 +54,8 @@ pub(crate) struct Inner {
     pub(crate) closing: watch::Sender<bool>,
     pub(crate) lease: Arc<LeaderLease>,
     pub(crate) nomination: Arc<Nomination>,
+    /// When this member last granted a pre-vote to a member with a lower ID.
+    pub(crate) rival_pre_vote_at: parking_lot::Mutex<Option<MonoTime>>,
     /// The term whose leader has been silent for too long or, if this member is that leader, has
     /// not heard from a quorum for too long.
     pub(crate) lost_leader_term: watch::Sender<Option<u64>>,

@@ -41,7 +41,7 @@ async fn put(channel: Channel) -> Result<()> {
 impl Writers {
     /// Waits until every member takes writes. Must run in the clients' network namespace.
     pub(super) async fn connect(members: Vec<SocketAddr>) -> Result<Self> {
-        let channels = members.into_iter().map(async |member| {
+        let channels = members.into_iter().map(|member| async move {
             let endpoint = Endpoint::try_from(format!("http://{member}"))?.timeout(WRITE_TIMEOUT);
             let channel = endpoint.connect_lazy();
             let written = retry(START_TIMEOUT, WRITE_INTERVAL, |_| put(channel.clone())).await;

@@ -29,7 +29,7 @@ use crate::raft::lease::Holder;
 use crate::raft::types::{self, StoredMembership, TypeConfig, Vote};
 
 /// Maximum random delay before a member campaigns, in heartbeat intervals.
-const JITTER_HEARTBEATS: u32 = 3;
+const JITTER_HEARTBEATS: u32 = 2;
 /// How long a successor waits for the leader's last entries before it campaigns without them, in
 /// heartbeat intervals.
 const SUCCESSOR_HEARTBEATS: u32 = 3;
@@ -212,10 +212,11 @@ impl Campaigner {
         // At first, a silent leader must not delay the next attempt.
         let leader = inner.leader().map(|leader| leader.id.get());
         let silent = leader.filter(|_| self.refused_since.is_none() && !has_passed);
+        let asked_at = inner.now();
         let answers = pre_vote::ask(&inner, membership, &request, silent).await;
         answers.values().for_each(|it| self.observe(it.vote));
         if pre_vote::is_won(membership, &answers) {
-            return Some(Action::Campaign);
+            return (!pre_vote::has_rival(&inner, asked_at)).then_some(Action::Campaign);
         }
         let refused_since = *self.refused_since.get_or_insert(inner.now());
         let latest_term = latest_term(&answers);

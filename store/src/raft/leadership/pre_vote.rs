@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
 use kontiki_base::net::PeerRpc;
 use openraft::raft::{VoteRequest, VoteResponse};
@@ -24,6 +25,9 @@ pub(crate) fn answer(inner: &Inner, request: &VoteRequest<TypeConfig>) -> VoteRe
         && !inner.fsync_meter.is_hung()
         && request.last_log_id >= response.last_log_id
         && request.vote >= response.vote;
+    if response.vote_granted && request.vote.leader_id.voted_for < inner.id.get() {
+        *inner.rival_pre_vote_at.lock() = Some(inner.now());
+    }
     response
 }
 
@@ -42,6 +46,13 @@ pub(crate) fn refusal(inner: &Inner) -> VoteResponse<TypeConfig> {
         vote_granted: false,
         last_log_id: types::log_id(wal.last),
     }
+}
+
+/// Returns whether a member with a lower ID has asked for pre-votes at about the same time as this
+/// member, which began at `asked_at`. If both campaigned, they could split the vote.
+pub(super) fn has_rival(inner: &Inner, asked_at: MonoTime) -> bool {
+    let granted_at = *inner.rival_pre_vote_at.lock();
+    granted_at.is_some_and(|at| asked_at.since(at) < inner.timings.heartbeat / 2)
 }
 
 pub(super) fn is_won(membership: &Membership, answers: &Answers) -> bool {

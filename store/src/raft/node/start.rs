@@ -284,6 +284,7 @@ pub(crate) async fn open(
         closing: watch::channel(false).0,
         lease: network.lease.clone(),
         nomination: network.nomination.clone(),
+        rival_pre_vote_at: Mutex::default(),
         lost_leader_term: watch::channel(None).0,
         unreachable_leader_term: 0.into(),
         alarms,

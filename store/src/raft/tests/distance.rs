@@ -79,3 +79,27 @@ async fn server_succeeds_a_dead_or_silent_leader_in_one_election() {
         assert_eq!(cluster.status(server).term.get(), term + 1, "seed {seed}");
     }
 }
+
+/// The followers' pre-votes cross on a slow link.
+#[tokio::test(start_paused = true)]
+async fn followers_do_not_split_the_vote() {
+    for seed in 0..20 {
+        let mut cluster = SimCluster::new(3, seed);
+        cluster.start_all().await;
+        let leader = cluster.wait_for_leader().await;
+        cluster.converge().await;
+        let follower = cluster.hosts[(leader + 1) % 3].id;
+        cluster.network.lock().distant = Some((follower, Duration::from_millis(15)));
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        cluster.converge().await;
+        let term = cluster.status(leader).term.get();
+        cluster.isolate(leader);
+        wait_for("a follower leads", 5, || cluster.leader() != Some(leader)).await;
+        let successor = cluster.wait_for_leader().await;
+        assert_eq!(
+            cluster.status(successor).term.get(),
+            term + 1,
+            "seed {seed}"
+        );
+    }
+}
