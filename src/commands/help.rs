@@ -52,7 +52,8 @@ pub(crate) const CHAOS_GROUPS: Groups = &[
     (
         "Development of Kontiki",
         &[
-            "sim", "replay", "matrix", "compare", "bench", "score", "check", "report", "doctor", "gc",
+            "sim", "replay", "matrix", "compare", "bench", "score", "check", "report", "doctor",
+            "gc",
         ],
     ),
 ];
