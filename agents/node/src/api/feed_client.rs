@@ -44,6 +44,7 @@ impl FeedClient {
         self.cache.wait_for_subscriber().await;
         let mut session_server = self.session_server.clone();
         let mut failures = 0;
+        let mut has_logged = false;
         loop {
             let preferred = *session_server.borrow_and_update();
             let server = preferred.unwrap_or(0) + failures / ATTEMPTS_PER_SERVER;
@@ -52,7 +53,10 @@ impl FeedClient {
             let attempt = async {
                 let error = self.follow(server, &mut made_progress).await;
                 self.cache.mark_disconnected();
-                tracing::info!(node = %self.node, %error, "node feed ended; reconnecting");
+                // The session tries one server after the other, and each makes the feed try again.
+                if made_progress || !std::mem::replace(&mut has_logged, true) {
+                    tracing::info!(node = %self.node, %error, "node feed ended; reconnecting");
+                }
                 let doublings = if made_progress { 0 } else { failures };
                 let backoff = BACKOFF.delay(u32::try_from(doublings).unwrap_or(u32::MAX));
                 self.env
@@ -65,6 +69,7 @@ impl FeedClient {
                 () = self.env.sleep(OTHER_SERVER_TIMEOUT), if !has_session => false,
             };
             self.cache.mark_disconnected();
+            has_logged &= !made_progress;
             failures = if has_failed && !made_progress {
                 failures + 1
             } else {

@@ -15,6 +15,7 @@ use kontiki_model::{Kind, meta};
 use tokio::sync::watch;
 
 use super::peers::{self, Peers};
+use super::pod_routes::PodRoutes;
 use super::problems::{NetworkProblems, Source};
 use super::setup::{self, Provider};
 use super::vxlan::Vtep;
@@ -103,6 +104,7 @@ impl<'a> Controller<'a> {
         let mut resync = env.sleep(RESYNC_INTERVAL);
         let mut is_resync = true;
         let mut behind_router = BTreeSet::new();
+        let mut pod_routes = PodRoutes::default();
         let mut closed: BoxFuture<'_, ()> = Box::pin(std::future::pending());
         loop {
             let previous_canaries = canaries.clone();
@@ -112,7 +114,8 @@ impl<'a> Controller<'a> {
             }
             let result = self
                 .reconcile(snapshot, is_resync, &mut canaries, &mut behind_router)
-                .await;
+                .await
+                .and(self.restore_pod_routes(&mut pod_routes).await);
             if is_resync || result.is_err() {
                 resync = env.sleep(if result.is_ok() {
                     RESYNC_INTERVAL
@@ -142,6 +145,15 @@ impl<'a> Controller<'a> {
                 () = &mut closed => true,
             };
         }
+    }
+
+    /// The routes of another CNI plugin are left to that plugin.
+    async fn restore_pod_routes(&self, routes: &mut PodRoutes) -> Result<()> {
+        let own_cidrs = self.own_cidrs.borrow().clone().unwrap_or_default();
+        if own_cidrs.is_empty() || !self.has_own_network() {
+            return Ok(());
+        }
+        routes.restore(&own_cidrs).await
     }
 
     async fn has_mtu_changed(&self) -> bool {

@@ -8,6 +8,7 @@
 //! - `peers`: the other nodes
 //! - `setup`, `cni_config`: the CNI configuration for the runtime
 //! - `routes`, `vxlan`: routes and the tunnel to other nodes
+//! - `pod_routes`: routes to the node's own pods
 //! - `firewall`, `foreign_firewall`: masquerading, and forwarding through the host's firewall
 //! - `probe`, `probe_netns`: checks that pods reach other nodes and DNS
 //! - `problems`: what the node reports as its condition
@@ -17,6 +18,7 @@ mod controller;
 mod firewall;
 mod foreign_firewall;
 mod peers;
+mod pod_routes;
 mod probe;
 mod probe_netns;
 mod problems;

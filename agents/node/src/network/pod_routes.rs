@@ -1,0 +1,87 @@
+//! Restores the routes to the node's own pods. The CNI plugin adds each of them only once.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result};
+use kontiki_machinery::cidr::IpNet;
+use nix::libc::{ENETDOWN, ENODEV};
+
+use super::routes::ROUTE_PROTOCOL;
+use crate::host::netlink::{Netlink, NextHop, Route};
+
+/// The device of each pod address that has had a route.
+#[derive(Debug, Default)]
+pub(super) struct PodRoutes(BTreeMap<IpNet, u32>);
+
+impl PodRoutes {
+    /// Records the routes to pods in `pod_cidrs`, and adds those again that have been deleted while
+    /// their devices still exist.
+    ///
+    /// # Errors
+    /// Returns the last failure. All other routes have still been restored.
+    pub(super) async fn restore(&mut self, pod_cidrs: &[IpNet]) -> Result<()> {
+        let netlink = Netlink::connect().context("cannot open a netlink socket")?;
+        let present = netlink.routes().await.context("cannot list the routes")?;
+        let to_pods = present.iter().filter_map(|route| to_pod(route, pod_cidrs));
+        let previous = std::mem::replace(&mut self.0, to_pods.collect());
+        let mut outcome = Ok(());
+        for (pod, device) in previous {
+            if self.0.contains_key(&pod) {
+                continue;
+            }
+            let next_hop = NextHop::Device(device);
+            match netlink.replace_route(pod, next_hop, ROUTE_PROTOCOL).await {
+                Ok(()) => tracing::info!(%pod, "restored the deleted route to a pod"),
+                // The pod is gone.
+                Err(error) if error.raw_os_error() == Some(ENODEV) => continue,
+                // The device causes an event when it is up again.
+                Err(error) if error.raw_os_error() == Some(ENETDOWN) => {}
+                Err(error) => {
+                    outcome = Err(error).context(format!("cannot restore the route to {pod}"));
+                }
+            }
+            self.0.insert(pod, device);
+        }
+        outcome
+    }
+}
+
+/// Returns the destination and the device of a route to a single pod.
+fn to_pod(route: &Route, pod_cidrs: &[IpNet]) -> Option<(IpNet, u32)> {
+    let pod = route.destination;
+    let is_pod =
+        pod.prefix_len() == pod.max_prefix_len() && pod_cidrs.iter().any(|it| it.contains(&pod));
+    match route.devices[..] {
+        [device] if is_pod && route.gateway.is_none() => Some((pod, device)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::command::run;
+
+    #[tokio::test]
+    async fn route_returns_for_as_long_as_the_pods_device_exists() {
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+            return kontiki_skip::skip("needs root");
+        }
+        let mut routes = PodRoutes::default();
+        let mut routes_after = async |commands: &str| {
+            run("ip", &["-batch", "-"], commands).await.unwrap();
+            let pod_cidrs = ["10.244.1.0/24".parse().unwrap()];
+            routes.restore(&pod_cidrs).await.unwrap();
+            let listed = run("ip", &["route", "show"], "").await.unwrap();
+            Vec::from_iter(listed.lines().filter_map(|line| line.split(' ').next())).join(" ")
+        };
+        let setup = "link add v0 up type veth peer name v1\nlink set v1 up\n\
+            route add 10.244.1.5 dev v0\nroute add 10.244.2.5 dev v0\n";
+        assert_eq!(routes_after(setup).await, "10.244.1.5 10.244.2.5");
+        assert_eq!(routes_after("route flush dev v0\n").await, "10.244.1.5");
+        assert_eq!(routes_after("link set v0 down\n").await, "");
+        assert_eq!(routes_after("link set v0 up\n").await, "10.244.1.5");
+        assert_eq!(routes_after("link delete v0\n").await, "");
+        assert!(routes.0.is_empty());
+    }
+}
