@@ -74,7 +74,10 @@ impl Batch {
 
     /// Gives the largest collections their own segments.
     pub(super) fn separate_largest(&mut self) {
-        let mut segments = Vec::from_iter(self.segments.values_mut());
+        // 0.4.0 recognizes Namespaces by their exact key prefix.
+        let all = self.segments.iter_mut();
+        let separable = all.filter(|((_, resource, _), _)| !resource.is("", "namespaces"));
+        let mut segments = Vec::from_iter(separable.map(|(_, segment)| segment));
         segments.sort_by_key(|segment| std::cmp::Reverse(segment.records.len()));
         for segment in segments.into_iter().take(MAX_OWN_SEGMENTS) {
             segment.is_separate = segment.records.len() >= MIN_OWN_SEGMENT_BYTES;

@@ -12,7 +12,8 @@ const SEGMENT_OVERHEAD_BYTES: u64 = 512;
 /// The most batches that one transaction deletes.
 const MAX_DROPPED_BATCHES: usize = 32;
 /// While the history is full, a namespace with more than this part of it loses its changes first.
-const NAMESPACE_SHARE_DIVISOR: u64 = 8;
+/// It also bounds the deletion that an undo can then restore.
+const NAMESPACE_SHARE_DIVISOR: u64 = 2;
 
 /// How much object history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,14 +155,15 @@ impl Inventory {
             .then(|| (class, largest.clone()))
     }
 
-    /// Removes a collection's oldest segment while the history is too large, and returns its batch.
+    /// Removes a collection's oldest segment while it is the next to evict, and returns its batch.
     pub(super) fn evict_oldest(
         &mut self,
         settings: &HistorySettings,
         class: Class,
         collection: &Collection,
     ) -> Option<StoredBatch> {
-        self.too_large(settings)?;
+        self.next_to_evict(settings)
+            .filter(|next| (next.0, &next.1) == (class, collection))?;
         let collections = &mut self.collections[class as usize];
         let own = collections.get_mut(collection)?;
         let (revision, bytes) = own.segments.pop_front()?;
@@ -264,6 +266,35 @@ mod tests {
         inventory.fill_in_stamps(7_000);
         let stamps = inventory.batches[0].iter().map(|batch| batch.elapsed_ms);
         assert_eq!(stamps.collect::<Vec<_>>(), [5_000, 5_000, 7_000]);
+    }
+
+    #[test]
+    fn only_a_namespace_with_half_of_the_history_loses_changes_early() {
+        let collection = Collection {
+            namespace: "a".into(),
+            ..Collection::default()
+        };
+        let evicted = |own_batches: i64| {
+            let mut inventory = Inventory::default();
+            let mut own = OwnSegments::default();
+            for revision in 0..20 {
+                let batch = StoredBatch {
+                    revision,
+                    time_ms: 0,
+                    elapsed_ms: 0,
+                    bytes: 10,
+                };
+                inventory.push(Class::Regular, batch);
+                if revision >= 20 - own_batches {
+                    own.segments.push_back((revision, 10));
+                    own.bytes += 10;
+                }
+            }
+            inventory.collections[Class::Regular as usize].insert(collection.clone(), own);
+            std::iter::from_fn(|| inventory.evict_oldest(&SETTINGS, Class::Regular, &collection))
+                .count()
+        };
+        assert_eq!([evicted(5), evicted(10), evicted(12)], [0, 0, 4]);
     }
 
     #[test]

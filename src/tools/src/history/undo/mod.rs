@@ -116,6 +116,13 @@ fn select(changes: &[Change], revision: Option<i64>) -> Option<&Change> {
 }
 
 async fn undo_deletion(client: &HistoryClient, change: &Change, args: &UndoArgs) -> Result<()> {
+    if change.time.parse::<jiff::Timestamp>()? < client.complete_since {
+        eprintln!(
+            "warning: the history is complete only since {:.0}, so this plan can lack objects: \
+             compare it with a backup",
+            client.complete_since
+        );
+    }
     let plan = plan::build(client, change, args).await?;
     render::print(&plan.to_string())?;
     ensure!(
