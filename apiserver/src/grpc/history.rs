@@ -123,6 +123,7 @@ impl GrpcApi {
         };
         let past = self.history.list_at(user, &list, request.time_ms).await?;
         context.warnings.extend(past.warning);
-        Ok(Listed::Local(resource_type, past.page).encode(ObjectEncoder::json(&self.storage)?))
+        Ok(Listed::Local(resource_type, past.page, None)
+            .encode(ObjectEncoder::json(&self.storage)?))
     }
 }

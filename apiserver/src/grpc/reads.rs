@@ -109,7 +109,11 @@ impl GrpcApi {
             .warnings
             .extend(self.deprecation_warnings(&resource_type));
         self.verbs.check_list_revision(user, "list", &list).await?;
-        Ok(Listed::Local(resource_type, self.verbs.list(&list).await?))
+        let (page, rest) = match self.verbs.needs_pages(&list) {
+            true => Box::pin(self.verbs.list_in_pages(&list)).await?,
+            false => (self.verbs.list(&list).await?, None),
+        };
+        Ok(Listed::Local(resource_type, page, rest.map(Box::new)))
     }
 
     pub(super) async fn watch_objects(

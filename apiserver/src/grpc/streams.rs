@@ -22,6 +22,7 @@ use crate::storage::list::{ContinueToken, ListPage};
 use crate::storage::versions::{
     bytes_to_serve, is_object_served_as_stored, parse_event_object, to_served_version,
 };
+use crate::verbs::pages::Pages;
 use crate::verbs::watch::{Watch, WatchItem};
 
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
@@ -31,15 +32,16 @@ const MAX_LIST_BATCH_OBJECTS: usize = 256;
 
 /// The result of a list, before it is encoded.
 pub(super) enum Listed {
-    Local(Arc<ResourceType>, ListPage),
+    /// The first objects, and the pages of the others if they are not in memory.
+    Local(Arc<ResourceType>, ListPage, Option<Box<Pages>>),
     Aggregated(ResponseStream<api::ListResponse>),
 }
 
 impl Listed {
     pub(super) fn encode(self, encoder: ObjectEncoder) -> ResponseStream<api::ListResponse> {
         match self {
-            Self::Local(resource_type, page) => {
-                list_stream(encoder.with_cache(resource_type), page)
+            Self::Local(resource_type, page, rest) => {
+                list_stream(encoder.with_cache(resource_type), page, rest)
             }
             Self::Aggregated(list) => regrouped(encode_each(
                 list,
@@ -91,7 +93,11 @@ where
 
 /// Streams a list: first a message without objects that gives the revision, then the objects in
 /// batches.
-fn list_stream(encoder: CachingEncoder, page: ListPage) -> ResponseStream<api::ListResponse> {
+fn list_stream(
+    encoder: CachingEncoder,
+    page: ListPage,
+    rest: Option<Box<Pages>>,
+) -> ResponseStream<api::ListResponse> {
     let head = api::ListResponse {
         revision: page.revision.get(),
         items: Vec::new(),
@@ -115,8 +121,21 @@ fn list_stream(encoder: CachingEncoder, page: ListPage) -> ResponseStream<api::L
             encoder.encode_all(&batch).await
         }
     };
-    let stored = batches(page.items.into_iter(), |object| object.json_len());
-    regrouped(with_head(head, stream::iter(stored).then(convert)))
+    let pages = stream::iter([Ok(page.items)]).chain(stream::try_unfold(rest, next_page));
+    let split = |page: Vec<Arc<CachedObject>>| {
+        stream::iter(batches(page.into_iter(), |object| object.json_len()).map(Ok))
+    };
+    let stored = pages.map_ok(split).try_flatten().boxed();
+    regrouped(with_head(head, stored.and_then(convert)))
+}
+
+async fn next_page(
+    rest: Option<Box<Pages>>,
+) -> Result<Option<(Vec<Arc<CachedObject>>, Option<Box<Pages>>)>, Status> {
+    let Some(mut rest) = rest else {
+        return Ok(None);
+    };
+    Ok(rest.next().await?.map(|page| (page, Some(rest))))
 }
 
 /// Streams a list whose objects are already converted.

@@ -12,8 +12,13 @@ use parking_lot::RwLock;
 use super::estimate;
 use crate::error::Result;
 
-/// While memory is exhausted, an object can grow only to the next multiple of this decoded size.
+/// In a namespace that has used up its share, an object can grow only to the next multiple of this
+/// decoded size.
 const GROWTH_STEP_BYTES: usize = 32 << 10;
+/// The same where no memory is left. Many small objects must not grow to many times their size.
+const LAST_GROWTH_STEP_BYTES: usize = 1 << 10;
+/// An ordinary Lease is smaller than this, and can therefore always get another holder.
+const LEASE_GROWTH_STEP_BYTES: usize = 8 << 10;
 
 /// The share of an API server's caches in the memory of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,16 +43,35 @@ pub struct MemoryUsage {
     pub event_bytes: usize,
 }
 
-/// Turns the verdict on a create into that on an update.
-pub(crate) fn unless_same_size(verdict: Result<()>, old: &Value, new: &Value) -> Result<()> {
-    let steps = |object| estimate::of_value(object) / GROWTH_STEP_BYTES;
-    verdict.or_else(|error| {
-        if steps(new) > steps(old) {
-            Err(error)
-        } else {
-            Ok(())
-        }
-    })
+/// The change of an object's size in an update.
+pub(crate) struct Growth<'a> {
+    pub(crate) resource_type: &'a ResourceType,
+    pub(crate) old: &'a Value,
+    pub(crate) new: &'a Value,
+}
+
+impl Growth<'_> {
+    /// Turns the verdict on a create into that on an update.
+    pub(crate) fn unless_small(&self, verdict: Result<()>) -> Result<()> {
+        self.unless_within_step(GROWTH_STEP_BYTES, verdict)
+    }
+
+    /// Like [`Self::unless_small`], for a verdict that says that no memory is left.
+    pub(crate) fn unless_tiny(&self, verdict: Result<()>) -> Result<()> {
+        let step = match (&*self.resource_type.group, &*self.resource_type.kind) {
+            ("coordination.k8s.io", "Lease") => LEASE_GROWTH_STEP_BYTES,
+            _ => LAST_GROWTH_STEP_BYTES,
+        };
+        self.unless_within_step(step, verdict)
+    }
+
+    fn unless_within_step(&self, step: usize, verdict: Result<()>) -> Result<()> {
+        let steps = |object| estimate::of_value(object) / step;
+        verdict.or_else(|error| match steps(self.new) > steps(self.old) {
+            true => Err(error),
+            false => Ok(()),
+        })
+    }
 }
 
 /// Whether objects have filled the server's memory, or a namespace's share of it.
@@ -67,23 +91,23 @@ impl Exhaustion {
     }
 
     /// Like [`Self::check`], for an update. Small changes such as a renewed Lease remain possible.
-    pub(crate) fn check_growth(
-        &self,
-        resource_type: &ResourceType,
-        namespace: &str,
-        old: &Value,
-        new: &Value,
-    ) -> Result<()> {
-        unless_same_size(self.check(resource_type, namespace), old, new)
+    pub(crate) fn check_growth(&self, namespace: &str, growth: &Growth<'_>) -> Result<()> {
+        growth.unless_tiny(self.check_server())?;
+        growth.unless_small(self.check(growth.resource_type, namespace))
     }
 
-    /// Fails while memory is exhausted. Called before an object is created.
-    pub(crate) fn check(&self, resource_type: &ResourceType, namespace: &str) -> Result<()> {
+    fn check_server(&self) -> Result<()> {
         if self.is_exhausted.load(Ordering::Acquire) {
             let message = "the server's memory is used up: delete objects, or give the servers \
                 more memory (--memory, or their cgroup's limit); `kontiki status` shows what uses it";
             return Err(Status::new(Code::NoSpace, message));
         }
+        Ok(())
+    }
+
+    /// Fails while memory is exhausted. Called before an object is created.
+    pub(crate) fn check(&self, resource_type: &ResourceType, namespace: &str) -> Result<()> {
+        self.check_server()?;
         let full = self.full_namespaces.read();
         let is_limited = matches!(
             (&*resource_type.group, &*resource_type.kind),

@@ -13,12 +13,14 @@ use kontiki_tree::Value;
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
 use super::retry::{MAX_WRITE_ATTEMPTS, contention_error};
 use super::state::Verbs;
+use super::update::is_cluster_component;
 use crate::admission::chain::{AdmittedObject, Attributes};
 use crate::admission::inputs::AdmissionInputs;
 use crate::error::Result;
 use crate::memory::objects;
 use crate::request::options::WriteOptions;
 use crate::storage::Target;
+use crate::storage::cache::capacity::Share;
 use crate::storage::get::LiveObject;
 use crate::storage::key_write::{KeyOp, KeyWrite};
 
@@ -111,7 +113,12 @@ impl Verbs {
         } = &new.target;
         self.exhaustion.check(resource_type, namespace)?;
         let watch_cache = &self.storage.watch_cache;
-        watch_cache.check_write(resource_type, namespace)?;
+        // A namespace that has used up its share must still get its pods back after a drain.
+        let share = match is_cluster_component(user) {
+            true => Share::WithReserve,
+            false => Share::Normal,
+        };
+        watch_cache.check_write(resource_type, namespace, share)?;
         let mut object = new.body.clone();
         let decision =
             write_preconditions::decide_write(resource_type, WriteVerb::Create, &object, None)?;

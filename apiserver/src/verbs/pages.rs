@@ -61,14 +61,22 @@ impl Pages {
 }
 
 impl Verbs {
-    /// Like [`Self::list_for_watch`]. If the client wants all objects at once and they are not
-    /// cached, this returns the first of them, and the pages that have the others.
+    /// Returns whether the client wants all objects at once, and they are not cached.
+    pub(crate) fn needs_pages(&self, request: &ListRequest) -> bool {
+        request.limit == 0
+            && self
+                .storage
+                .lists_from_store(&request.selection.resource_type)
+    }
+
+    /// Like [`Self::list_for_watch`]. If the list needs pages, this returns the first objects, and the
+    /// pages that have the others.
     pub(crate) async fn list_in_pages(
         self: &Arc<Self>,
         request: &ListRequest,
     ) -> Result<(ListPage, Option<Pages>)> {
         let selection = &request.selection;
-        if request.limit > 0 || !self.storage.lists_from_store(&selection.resource_type) {
+        if !self.needs_pages(request) {
             return Ok((self.list_for_watch(request).await?, None));
         }
         let first = ListRequest {

@@ -20,10 +20,11 @@ use crate::admission::inputs::AdmissionInputs;
 use crate::admission::object_checks::check_identity;
 use crate::authz::AccessDetails;
 use crate::error::Result;
-use crate::memory::allowance::unless_same_size;
+use crate::memory::allowance::Growth;
 use crate::memory::objects;
 use crate::request::options::WriteOptions;
 use crate::storage::Target;
+use crate::storage::cache::capacity::Share;
 use crate::storage::get::LiveObject;
 use crate::storage::key_write::{KeyOp, KeyWrite};
 
@@ -94,7 +95,7 @@ impl<'a> DerivedUpdate<'a> {
 }
 
 /// Returns whether the user is a server or a node, whose status updates must always be possible.
-fn is_cluster_component(user: &User) -> bool {
+pub(super) fn is_cluster_component(user: &User) -> bool {
     let is_server = user.name.starts_with("kontiki:") || user.name.starts_with("system:");
     user.node_name().is_some() || (is_server && user.in_group("system:masters"))
 }
@@ -270,14 +271,21 @@ impl Verbs {
             options,
         };
         let new = self.admission.admit_update(attributes, object, old).await?;
+        let growth = Growth {
+            resource_type,
+            old,
+            new: &new.object,
+        };
         if !user.in_group("system:masters") && user.node_name().is_none() {
-            self.exhaustion
-                .check_growth(resource_type, &target.namespace, old, &new.object)?;
+            self.exhaustion.check_growth(&target.namespace, &growth)?;
         }
         if !is_cluster_component(user) {
             let watch_cache = &self.storage.watch_cache;
-            let verdict = watch_cache.check_write(resource_type, &target.namespace);
-            unless_same_size(verdict, old, &new.object)?;
+            let check = |share| watch_cache.check_write(resource_type, &target.namespace, share);
+            if let Err(refusal) = check(Share::Normal) {
+                growth.unless_small(Err(refusal))?;
+                growth.unless_tiny(check(Share::WithReserve))?;
+            }
         }
         let mut prepared = self
             .prepare_admitted_update(target, new, old, current)

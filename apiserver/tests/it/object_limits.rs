@@ -8,11 +8,13 @@ use kontiki_apiserver::ObjectLimits;
 use kontiki_base::KeyRange;
 use kontiki_base::kv::{DeleteReq, Kv as _, RangeReq};
 use kontiki_mvcc::Command;
+use kontiki_proto::api::ListRequest;
+use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_tree::{Value, json};
 use kontiki_wait::{eventually, until};
 
 use crate::common::{Server, WatchReader, rv};
-use crate::helpers::assert_rejected;
+use crate::helpers::{assert_rejected, core_resource};
 
 const MIB: usize = 1 << 20;
 const LIMITS: ObjectLimits = ObjectLimits {
@@ -75,6 +77,22 @@ fn names(list: &Value) -> Vec<String> {
     items.map(name).collect()
 }
 
+async fn count_config_maps_over_grpc(server: &Server) -> usize {
+    let channel = server.grpc_channel(server.admin_identity()).await;
+    let request = ListRequest {
+        resource: core_resource("configmaps"),
+        namespace: "default".into(),
+        ..ListRequest::default()
+    };
+    let response = ResourcesClient::new(channel).list(request).await;
+    let mut messages = response.unwrap().into_inner();
+    let mut count = 0;
+    while let Some(message) = messages.message().await.unwrap() {
+        count += message.items.len();
+    }
+    count
+}
+
 async fn assert_event(watch: &mut WatchReader, event_type: &str, name: &str) {
     let (actual_type, actual_name, _) = watch.next_event().await;
     assert_eq!((&*actual_type, &*actual_name), (event_type, name));
@@ -118,6 +136,29 @@ async fn objects_that_nobody_has_listed_fill_only_the_share_of_their_namespace()
 }
 
 #[tokio::test]
+async fn small_objects_cannot_grow_past_the_reserve() {
+    let server = Server::start().await;
+    let path = "/api/v1/namespaces/default/serviceaccounts";
+    with_limits(&server, async {
+        let names = (0..LIMITS.cache_bytes / 20_000).map(|n| format!("o{n}"));
+        for name in names.clone() {
+            server
+                .must_create(path, json!({"metadata": {"name": name}}))
+                .await;
+        }
+        let patch = json!({"metadata": {"annotations": {"a": "v".repeat(20_000)}}});
+        for name in names {
+            let response = server.merge_patch(&format!("{path}/{name}"), &patch).await;
+            if response.0 != 200 {
+                return assert_rejected(response, 507, "memory is used up");
+            }
+        }
+        panic!("the objects have outgrown the cache");
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn oversized_resource_is_listed_and_deleted_in_pages() {
     let server = Server::start().await;
     with_limits(&server, async {
@@ -129,6 +170,7 @@ async fn oversized_resource_is_listed_and_deleted_in_pages() {
         let (_, list) = kontiki_registry::protobuf::decode(&body).unwrap();
         assert_eq!(names(&list), all);
 
+        assert_eq!(count_config_maps_over_grpc(&server).await, all.len());
         let (_, first) = server.get(&format!("{CONFIG_MAPS}?limit=500")).await;
         let token = first["metadata"]["continue"].as_str().unwrap();
         let path = format!("{CONFIG_MAPS}?limit=500&continue={token}");

@@ -243,7 +243,7 @@ async fn exhausted_server_lets_no_tenant_enlarge_an_object() {
         encoding_bytes: 0,
         exhausted: true,
     });
-    for (length, code) in [(1, Value::Null), (100_000, json!(507))] {
+    for (length, code) in [(1, Value::Null), (3_000, json!(507))] {
         let patch = json!({"data": {"more": "v".repeat(length)}}).to_string();
         let patch = Request::rest(
             "PATCH",

@@ -23,6 +23,13 @@ const MAX_POD_COMPRESSION: usize = 16;
 /// A namespace can have this many times the memory that is still free: three quarters of what the
 /// others leave.
 const SHARE_PER_FREE_BYTE: usize = 3;
+/// The reserve is this part of [`ObjectLimits::write_bytes`], on top of it.
+const RESERVE_DIVISOR: usize = 16;
+/// A large oversized resource is not loaded until it has stopped shrinking for this long, because
+/// the deletions need the memory.
+const SHRINKING_PERIOD: Duration = Duration::from_secs(10);
+/// Ordinary updates change the size of a resource by less than this between two plans.
+const MIN_SHRINKAGE_BYTES: usize = 256 << 10;
 
 const REMEDY: &str = "delete objects, or give the servers more memory (--memory, or their cgroup's \
                       limit)";
@@ -38,6 +45,14 @@ pub struct ObjectLimits {
     pub event_cache_bytes: usize,
     /// The most that one list may hold of the objects that it reads from the store.
     pub list_bytes: usize,
+}
+
+/// The memory that a write may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Share {
+    Normal,
+    /// For the writes that keep existing workloads running.
+    WithReserve,
 }
 
 /// The memory of a cache that holds objects.
@@ -64,6 +79,20 @@ struct Resource {
     bytes: usize,
     held: Option<Held>,
     is_oversized: bool,
+    /// When it last shrank by [`MIN_SHRINKAGE_BYTES`] while it was oversized.
+    shrunk_at: Option<MonoTime>,
+}
+
+impl Resource {
+    /// Takes over from the last plan, and returns whether objects are being deleted in bulk.
+    fn is_shrinking(&mut self, previous: &Self, now: MonoTime) -> bool {
+        let recent = previous
+            .shrunk_at
+            .filter(|at| now.since(*at) < SHRINKING_PERIOD);
+        let deleted = previous.stored_bytes.saturating_sub(self.stored_bytes);
+        self.shrunk_at = (deleted >= MIN_SHRINKAGE_BYTES).then_some(now).or(recent);
+        self.shrunk_at.is_some()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -118,9 +147,12 @@ impl Capacity {
             resource.is_oversized = if is_events {
                 resource.bytes > limits.event_cache_bytes
             } else {
+                let previous = self.resources.get(prefix).filter(|it| it.is_oversized);
                 // A resource near the limit must not be loaded and dropped in turn.
-                let margin = resource.bytes / 8 * usize::from(self.is_oversized(prefix));
+                let margin = resource.bytes / 8 * usize::from(previous.is_some());
+                let is_shrinking = previous.is_some_and(|it| resource.is_shrinking(it, now));
                 self.reserved_bytes + resource.bytes + margin > limits.cache_bytes
+                    || (is_shrinking && resource.bytes > limits.cache_bytes / 4)
             };
             let held = resource.held.map(|(Held::Loading(n) | Held::Ready(n))| n);
             if let Some(held) = held.filter(|_| resource.is_oversized) {
@@ -191,14 +223,17 @@ impl Capacity {
         self.resources.get(prefix).map_or(0, |r| r.bytes)
     }
 
-    fn free_bytes(&self) -> usize {
+    fn free_bytes(&self, share: Share) -> usize {
         let limit = self.limits.map_or(usize::MAX, |limits| limits.write_bytes);
-        limit.saturating_sub(self.reserved_bytes)
+        let reserve = limit / RESERVE_DIVISOR * usize::from(share == Share::WithReserve);
+        limit
+            .saturating_add(reserve)
+            .saturating_sub(self.reserved_bytes)
     }
 
     /// Returns whether a single namespace can have reached its share.
     fn is_scarce(&self) -> bool {
-        self.reserved_bytes / SHARE_PER_FREE_BYTE >= self.free_bytes()
+        self.reserved_bytes / SHARE_PER_FREE_BYTE >= self.free_bytes(Share::Normal)
     }
 
     /// Returns the memory of a namespace's objects. A cluster-scoped resource counts as a namespace
@@ -218,16 +253,25 @@ impl Capacity {
     }
 
     /// Fails if there is no memory for another object with this storage prefix and namespace.
-    pub(super) fn check_write(&self, prefix: &str, namespace: &str) -> Result<(), Status> {
+    pub(super) fn check_write(
+        &self,
+        prefix: &str,
+        namespace: &str,
+        share: Share,
+    ) -> Result<(), Status> {
         let is_oversized = self.is_oversized(prefix);
         let Some(limits) = self.limits else {
             return Ok(());
         };
+        // These objects stay on disk, so they take nothing from the reserve.
+        if is_oversized && is_optional(prefix) && share == Share::WithReserve {
+            return Ok(());
+        }
         if prefix == EVENTS_PREFIX || !(is_oversized || self.is_scarce()) {
             return Ok(());
         }
         let owned = self.owned_bytes(prefix, namespace);
-        let free = self.free_bytes();
+        let free = self.free_bytes(share);
         let is_system = matches!(namespace, "kube-system" | "kube-node-lease")
             || prefix == "/registry/minions/";
         let name = display_name(prefix);
@@ -260,7 +304,8 @@ impl Capacity {
 
     /// Returns whether the objects exceed the limit for writes.
     pub(super) fn is_full(&self) -> bool {
-        self.free_bytes() == 0 || self.counted().any(|(_, resource)| resource.is_oversized)
+        self.free_bytes(Share::Normal) == 0
+            || self.counted().any(|(_, resource)| resource.is_oversized)
     }
 
     pub(super) fn problem(&self) -> Option<Problem> {
@@ -336,7 +381,8 @@ mod tests {
     fn namespace_gets_three_quarters_of_what_the_others_leave() {
         let accepts = |objects: &[(&str, &str, usize)]| {
             let capacity = capacity_with(objects);
-            ["a", "b", "kube-system"].map(|name| capacity.check_write(PODS, name).is_ok())
+            ["a", "b", "kube-system"]
+                .map(|name| capacity.check_write(PODS, name, Share::Normal).is_ok())
         };
         assert_eq!(accepts(&[(WIDGETS, "a", 74)]), [true; 3]);
         let two_resources = [(WIDGETS, "a", 38), (GADGETS, "a", 38)];
@@ -347,12 +393,31 @@ mod tests {
     }
 
     #[test]
+    fn reserve_is_shared_like_the_rest() {
+        let accepts = |mib| {
+            let capacity = capacity_with(&[(WIDGETS, "a", mib)]);
+            ["a", "b"].map(|name| capacity.check_write(PODS, name, Share::WithReserve).is_ok())
+        };
+        assert_eq!([accepts(78), accepts(80)], [[true; 2], [false, true]]);
+    }
+
+    #[test]
+    fn oversized_resource_is_not_loaded_in_the_middle_of_its_deletion() {
+        let mut capacity = capacity_with(&[(WIDGETS, "a", 130)]);
+        store(&mut capacity, WIDGETS, "a", 90);
+        for (seconds, is_oversized) in [(0, true), (9, true), (10, false)] {
+            capacity.plan(Vec::new(), MonoTime(Duration::from_secs(seconds)));
+            assert_eq!(capacity.is_oversized(WIDGETS), is_oversized, "{seconds}");
+        }
+    }
+
+    #[test]
     fn oversized_resource_does_not_stop_the_others() {
         let capacity = capacity_with(&[(WIDGETS, "a", 130), (GADGETS, "a", 10)]);
         assert!(capacity.is_oversized(WIDGETS) && !capacity.is_oversized(GADGETS));
         assert_eq!(capacity.unloaded_bytes / MIB, 10);
-        assert!(capacity.check_write(WIDGETS, "b").is_err());
-        assert!(capacity.check_write(GADGETS, "b").is_ok());
+        assert!(capacity.check_write(WIDGETS, "b", Share::Normal).is_err());
+        assert!(capacity.check_write(GADGETS, "b", Share::Normal).is_ok());
         assert!(capacity.problem().unwrap().description.contains("widgets"));
     }
 
@@ -374,6 +439,7 @@ mod tests {
         for (mib, is_oversized) in [(130, true), (125, true), (100, false)] {
             store(&mut capacity, PODS, "a", mib);
             plan(&mut capacity, &[]);
+            capacity.plan(Vec::new(), MonoTime(SHRINKING_PERIOD));
             assert_eq!(capacity.is_oversized(PODS), is_oversized, "{mib}");
         }
     }

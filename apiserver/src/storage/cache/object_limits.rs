@@ -11,7 +11,7 @@ use kontiki_base::{KeyRange, Revision};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
-use super::capacity::{Held, ObjectLimits};
+use super::capacity::{Held, ObjectLimits, Share};
 use super::census::{Census, EVENTS_PREFIX};
 use super::resource::Phase;
 use super::{FIRST_PAGE_OBJECTS, WatchCache, key_after, next_page_limit};
@@ -38,9 +38,10 @@ impl WatchCache {
         &self,
         resource_type: &ResourceType,
         namespace: &str,
+        share: Share,
     ) -> Result<(), Status> {
         let prefix = resource_type.storage_prefix(None);
-        self.capacity.lock().check_write(&prefix, namespace)
+        self.capacity.lock().check_write(&prefix, namespace, share)
     }
 
     /// Returns whether a resource is read from the store, because its objects do not fit.

@@ -75,13 +75,15 @@ impl Budget {
         Self(servers[servers.len() / 2])
     }
 
-    /// Returns the limits for objects while the process uses this much memory. The gap between
-    /// `write_bytes` and `cache_bytes` takes up concurrent writes and small updates.
+    /// Returns the limits for objects while the process uses this much memory, `by_controllers` of it
+    /// for their copies of objects. The gap between `write_bytes` and `cache_bytes` takes up
+    /// concurrent writes and small updates.
     pub(super) fn object_limits(
         self,
         cluster: Self,
         pressure: Pressure,
         used: u64,
+        by_controllers: usize,
     ) -> ObjectLimits {
         let without_base = |bytes: u64| to_usize(bytes.saturating_sub(BASE_BYTES));
         let for_events = if pressure == Pressure::None {
@@ -90,7 +92,7 @@ impl Budget {
             0
         };
         ObjectLimits {
-            write_bytes: without_base(self.0.min(cluster.0) / 4 * 3),
+            write_bytes: without_base(self.0.min(cluster.0) / 4 * 3).saturating_sub(by_controllers),
             cache_bytes: without_base(self.0 / 16 * 13),
             event_cache_bytes: to_usize(for_events).max(MIN_EVENT_CACHE_BYTES),
             list_bytes: self.client_limits(used).free,

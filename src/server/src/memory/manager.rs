@@ -154,10 +154,14 @@ impl MemoryManager {
             // Any request can make the server load the objects that it has not cached.
             let used = system::used_bytes() + api_usage.unloaded_bytes as u64;
             let api_objects = api_usage.object_bytes + api_usage.unloaded_bytes;
-            let object_bytes = api_objects + caches.memory_bytes();
+            let by_controllers = caches.memory_bytes();
+            let object_bytes = api_objects + by_controllers;
             let pressure = self.budget.pressure(used, object_bytes as u64);
             let cluster = self.budget.of_cluster(peer_budgets());
-            api.set_object_limits(self.budget.object_limits(cluster, pressure, used));
+            let limits = self
+                .budget
+                .object_limits(cluster, pressure, used, by_controllers);
+            api.set_object_limits(limits);
             api.set_memory_allowance(self.budget.api_allowance(pressure));
             self.client_memory
                 .set_limits(self.budget.client_limits(used));
@@ -167,7 +171,7 @@ impl MemoryManager {
                 api_usage.event_bytes as u64,
                 (clients.work + clients.output) as u64,
                 store.engine_memory_bytes(),
-                caches.memory_bytes() as u64,
+                by_controllers as u64,
                 clients.open as u64,
             ];
             let other = used.saturating_sub(counted.iter().sum());
