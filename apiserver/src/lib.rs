@@ -84,6 +84,7 @@ pub use memory::allowance::{MemoryAllowance, MemoryUsage};
 pub use metrics::register_build_info;
 pub use request::request_info::REQUEST_TIMEOUT;
 pub use request::user::Caller;
+pub use server::closed_address::CLOSED_ADDRESS_DRAIN_TIME;
 pub use server::config::{ApiConfig, CheckFailure, ExtraCheck, ExtraMetrics};
 pub use server::handle::{ApiHandle, ApiServer, InProcessApiServer};
 pub use server::local::{ConnectionClosed, LocalConnection, LocalConnector};

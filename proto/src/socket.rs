@@ -3,7 +3,7 @@
 //! A crashed machine or a cut link produces no error. TCP retransmits unacknowledged data at
 //! growing intervals, by default for about 15 minutes. `TCP_USER_TIMEOUT` (RFC 5482) limits that
 //! time for connections with unacknowledged data, and keep-alive probes close dead connections that
-//! are idle.
+//! are idle. A server also limits what the kernel queues for a client.
 
 use std::io;
 use std::time::Duration;
@@ -23,6 +23,14 @@ pub const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
 /// The number of unanswered keep-alive probes after which the connection is closed.
 pub const KEEPALIVE_PROBES: u32 = 4;
 
+/// The kernel takes no more of a response while this much waits for the client's receive window.
+/// Unlike a fixed send buffer, that does not limit the data in flight on a long link.
+const MAX_UNSENT_BYTES: u32 = 32 << 10;
+
+/// What the kernel holds for a client that does not read, after [`tune_accepted`]. It checks its
+/// limit only between segments of 64 KiB.
+pub const MAX_SEND_QUEUE_BYTES: usize = MAX_UNSENT_BYTES as usize + (64 << 10);
+
 /// Enables `TCP_NODELAY`, keep-alive probes and the user timeout on a connection.
 ///
 /// # Errors
@@ -33,6 +41,16 @@ pub fn tune(stream: &tokio::net::TcpStream) -> io::Result<()> {
         .with_interval(KEEPALIVE_EVERY)
         .with_retries(KEEPALIVE_PROBES);
     set_options(stream, &probes, USER_TIMEOUT)
+}
+
+/// Like [`tune`], for a client's connection to a server. Also limits the send queue, which would grow
+/// to megabytes for each client that does not read.
+///
+/// # Errors
+/// Returns the error from `setsockopt`.
+pub fn tune_accepted(stream: &tokio::net::TcpStream) -> io::Result<()> {
+    tune(stream)?;
+    SockRef::from(stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES)
 }
 
 /// Like [`tune`], for callers that must detect a dead peer quickly. Probes an idle connection every

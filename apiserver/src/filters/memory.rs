@@ -25,15 +25,8 @@ use crate::response::grpc_status::to_tonic;
 /// HTTP/2 flow control window per stream: what a client can send before anybody reads it.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-/// The kernel takes no more of a response while this much waits for the client's receive window.
-/// Unlike a fixed send buffer, that does not limit the data in flight on a long link.
-pub(crate) const MAX_UNSENT_BYTES: u32 = 32 << 10;
-
-/// The kernel checks that limit only between segments of this size.
-const SEGMENT_BYTES: usize = 64 << 10;
-
 /// The buffers and the task of a connection, and its socket's send queue.
-const CONNECTION_BYTES: usize = (64 << 10) + MAX_UNSENT_BYTES as usize + SEGMENT_BYTES;
+const CONNECTION_BYTES: usize = (64 << 10) + kontiki_proto::socket::MAX_SEND_QUEUE_BYTES;
 
 /// The task of a stream, and its small messages.
 const STREAM_BYTES: usize = SMALL_BYTES + (8 << 10);

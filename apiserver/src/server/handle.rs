@@ -11,6 +11,7 @@ use kontiki_proto::memory::Budget;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+use super::closed_address::ClosedAddress;
 use super::config::ApiConfig;
 use super::listener::{ConnectionLimit, ListenerState, accept_loop};
 use super::local::LocalConnector;
@@ -114,9 +115,8 @@ impl ApiHandle {
         health.recently_unreachable(self.parts.env.now_mono())
     }
 
-    /// Returns the channel that names a local address whose connections are closed, including new
-    /// ones. A host that has lost an address cannot tell its clients any more, and their watches
-    /// would stay silent.
+    /// Returns the channel that names a local address which the host is about to lose. Its
+    /// connections end within [`crate::CLOSED_ADDRESS_DRAIN_TIME`].
     pub fn closed_address(&self) -> watch::Sender<Option<IpAddr>> {
         self.closed_address.clone()
     }
@@ -382,6 +382,7 @@ impl ApiServer {
         let connections = ConnectionLimit::new();
         let limit = connections.clone();
         let (closed_address, closed) = watch::channel(None);
+        let closed = ClosedAddress(closed);
         tasks.push(parts.env.spawn(
             "api-listener",
             Box::pin(async move {

@@ -1,6 +1,6 @@
 //! The API listener: TLS, HTTP/1.1 and HTTP/2, REST and gRPC on one port, and graceful shutdown.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +9,6 @@ use futures::FutureExt as _;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use hyper_util::server::graceful::GracefulShutdown;
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::{Code, limits};
 use kontiki_proto::revocation::{RevokedKeys, client_key_id};
@@ -20,12 +19,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::io::InspectReader;
 
+use super::closed_address::ClosedAddress;
 use super::newcomers::Newcomers;
 use super::router::Router;
 use super::tls;
 use crate::authn::credentials;
 use crate::filters::chain::{HandlerChain, Peer};
-use crate::filters::memory::{Connection, MAX_UNSENT_BYTES, STREAM_WINDOW_BYTES};
+use crate::filters::memory::{Connection, STREAM_WINDOW_BYTES};
 use crate::request::user::CertificateUntrusted;
 use crate::response::basic::error_response;
 use crate::util::shutdown::Shutdown;
@@ -85,10 +85,15 @@ pub(super) async fn accept_loop(
     state: watch::Receiver<ListenerState>,
     chain: Arc<HandlerChain<Router>>,
     connections: ConnectionLimit,
-    closed_address: watch::Receiver<Option<IpAddr>>,
+    closed_address: ClosedAddress,
     shutdown: Shutdown,
 ) {
-    let graceful = Arc::new(GracefulShutdown::new());
+    // Each open connection has a receiver.
+    let open = watch::Sender::new(());
+    let filtering = closed_address
+        .clone()
+        .ignore_handshakes(&listener, &*chain.env);
+    let mut filtering = Box::pin(filtering);
     let stopped = shutdown.wait();
     tokio::pin!(stopped);
     let mut next_warning = MonoTime::default();
@@ -108,6 +113,7 @@ pub(super) async fn accept_loop(
         };
         let accepted = tokio::select! {
             accepted = accepting => accepted,
+            () = &mut filtering => break,
             () = &mut stopped => break,
         };
         match accepted {
@@ -115,25 +121,28 @@ pub(super) async fn accept_loop(
                 let connection = Arc::new(Connection::new(&chain.budget, addr.ip()));
                 newcomers.add(&connection, chain.env.now_mono());
                 let close = connection.close.clone();
-                let closed = wait_until_closed(socket.local_addr().ok(), closed_address.clone());
+                let local = socket.local_addr().ok();
+                let closed_address = closed_address.clone();
+                let env = chain.env.clone();
+                let is_open = open.subscribe();
                 let serving = serve_connection(
                     socket,
                     addr,
                     connection,
                     state.clone(),
                     chain.clone(),
-                    graceful.watcher(),
+                    closed_address.clone(),
                     shutdown.clone(),
                 );
                 let serving = close.run_until_cancelled_owned(Box::pin(serving));
                 let task = async move {
                     tokio::select! {
-                        () = closed => {}
+                        () = closed_address.closing_time(local, &*env) => {}
                         served = serving => if served.is_none() {
                             tracing::debug!(%addr, "closed a connection to free memory");
                         },
                     }
-                    drop(permit);
+                    drop((permit, is_open));
                 };
                 chain.env.spawn("api-connection", Box::pin(task));
             }
@@ -143,24 +152,13 @@ pub(super) async fn accept_loop(
             }
         }
     }
+    drop(filtering);
     drop(listener);
-    let Some(graceful) = Arc::into_inner(graceful) else {
-        return;
-    };
     tokio::select! {
-        () = graceful.shutdown() => {}
+        () = open.closed() => {}
         () = chain.env.sleep(DRAIN_TIMEOUT) => tracing::warn!(
             "graceful shutdown timed out with requests still in flight"
         ),
-    }
-}
-
-/// Completes when the local address of a connection is closed. See `ApiHandle::closed_address`.
-async fn wait_until_closed(local: Option<SocketAddr>, mut closed: watch::Receiver<Option<IpAddr>>) {
-    let local = local.map(|local| local.ip().to_canonical());
-    let is_local = |address: &Option<IpAddr>| address.is_some() && *address == local;
-    if closed.wait_for(is_local).await.is_err() {
-        std::future::pending().await
     }
 }
 
@@ -203,16 +201,14 @@ async fn serve_connection(
     connection: Arc<Connection>,
     state: watch::Receiver<ListenerState>,
     chain: Arc<HandlerChain<Router>>,
-    watcher: hyper_util::server::graceful::Watcher,
+    closed_address: ClosedAddress,
     shutdown: Shutdown,
 ) {
-    if let Err(error) = kontiki_proto::socket::tune(&socket) {
-        tracing::debug!(%error, "cannot set the socket options that detect a dead peer");
-    }
-    if let Err(error) = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
-        tracing::debug!(%error, "cannot limit the socket's send queue");
+    if let Err(error) = kontiki_proto::socket::tune_accepted(&socket) {
+        tracing::debug!(%error, "cannot set the options of a client's socket");
     }
     let env = chain.env.clone();
+    let local = socket.local_addr().ok();
     let acceptor = TlsAcceptor::from(state.borrow().tls.config.clone());
     let handshake = tokio::select! {
         handshake = Box::pin(acceptor.accept(socket)) => handshake,
@@ -250,7 +246,7 @@ async fn serve_connection(
             .unwrap_or_default()
             .to_vec(),
         state.clone(),
-        env,
+        env.clone(),
     );
     let untrusted = untrusted.boxed().shared();
     let for_upgrades = CertificateUntrusted(untrusted.clone());
@@ -294,8 +290,18 @@ async fn serve_connection(
     let connection = builder
         .serve_connection_with_upgrades(TokioIo::new(stream), service)
         .into_owned();
+    let serving = async {
+        let mut connection = std::pin::pin!(connection);
+        tokio::select! {
+            result = &mut connection => return result,
+            () = shutdown.wait() => {}
+            () = closed_address.shutdown_time(local, &*env) => {}
+        }
+        connection.as_mut().graceful_shutdown();
+        connection.await
+    };
     tokio::select! {
-        result = watcher.watch(connection) => if let Err(error) = result {
+        result = serving => if let Err(error) = result {
             tracing::debug!(%addr, %error, "connection ended");
         },
         () = untrusted => tracing::info!(

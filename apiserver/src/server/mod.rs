@@ -6,12 +6,14 @@
 //! - `scope`: whether the server is part of a cluster, or replaces kube-apiserver.
 //! - `tasks`: spawns the background tasks.
 //! - `listener`, `tls`: accept connections and drain them at shutdown.
+//! - `closed_address`: drains the connections to an address that moves to another server.
 //! - `newcomers`: limits the connections on which nobody has authenticated.
 //! - `local`: connections from the controllers in the same process.
 //! - `router`: passes a request to the front end or endpoint that serves its path.
 //! - `endpoints`: the paths that are not resources.
 //! - `health`: the health checks.
 
+pub(crate) mod closed_address;
 pub(crate) mod config;
 mod endpoints;
 pub(crate) mod handle;

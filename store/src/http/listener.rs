@@ -269,7 +269,7 @@ async fn handle_connection(
     options: ConnectionOptions,
     shutdown_rx: watch::Receiver<bool>,
 ) -> ConnectionResult {
-    kontiki_proto::socket::tune(&stream)?;
+    kontiki_proto::socket::tune_accepted(&stream)?;
     let peer = Peer {
         addr,
         common_name: None,

@@ -66,8 +66,8 @@ impl KubeletServer {
                     continue;
                 }
             };
-            if let Err(error) = kontiki_proto::socket::tune(&stream) {
-                tracing::debug!(%error, "cannot set the socket options that detect a dead peer");
+            if let Err(error) = kontiki_proto::socket::tune_accepted(&stream) {
+                tracing::debug!(%error, "cannot set the options of a client's socket");
             }
             let server = Arc::clone(&self);
             let task = async move {

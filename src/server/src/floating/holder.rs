@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Result;
+use kontiki_apiserver::CLOSED_ADDRESS_DRAIN_TIME;
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
 use kontiki_base::problem::{Cause, Problem};
@@ -19,12 +20,14 @@ use super::interface::{ADDRESS_LIFETIME, Interface};
 use super::lease::{Action, Lease};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while the interface is down.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A server that could not add the address leaves it to others for this long.
 const FAILURE_DELAY: Duration = Duration::from_secs(10);
 /// Longer than the other members take to notice that a leader has crashed.
 const CUT_OFF_DELAY: Duration = Duration::from_secs(2);
 /// Time for the API server to close its connections while it can still reach their clients.
-const CLOSE_DELAY: Duration = Duration::from_millis(50);
+const CLOSE_DELAY: Duration = CLOSED_ADDRESS_DRAIN_TIME.saturating_add(Duration::from_millis(50));
 
 /// The lease, which the store's threads share with the holder. The lock is held only to compute.
 pub(crate) struct SharedLease {
@@ -183,7 +186,11 @@ impl<'a> Holder<'a> {
         if self.now() >= self.next_check {
             let result = self.interface.check(!self.is_ours).await;
             self.set_error(result.err());
-            self.next_check = self.now().plus(CHECK_INTERVAL);
+            let interval = match self.error.is_some() && self.is_ours {
+                true => RECHECK_INTERVAL,
+                false => CHECK_INTERVAL,
+            };
+            self.next_check = self.now().plus(interval);
         }
     }
 
