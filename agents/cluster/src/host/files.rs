@@ -50,6 +50,9 @@ fn write_atomic(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
         .prefix(".new-")
         .permissions(fs::Permissions::from_mode(mode))
         .tempfile_in(path.with_file_name("."))?;
+    // The mode of a new file depends on the umask.
+    file.as_file()
+        .set_permissions(fs::Permissions::from_mode(mode))?;
     file.write_all(text.as_bytes())?;
     file.as_file().sync_all()?;
     file.persist(path)?;

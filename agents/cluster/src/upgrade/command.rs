@@ -238,6 +238,7 @@ pub async fn apply(args: &ApplyArgs) -> Result<()> {
         upgraded + upgrade.remaining
     );
     args.output.progress(match args.skip.as_slice() {
+        [] if *upgraded == 0 => format!("all machines run {version} already; nothing was changed"),
         [] => format!("all machines run {version}"),
         skipped => format!("all machines except {} run {version}", skipped.join(", ")),
     });
