@@ -19,6 +19,7 @@ use crate::engine::space::{SpaceLimits, UnlimitedSpace};
 use crate::error::StoreError;
 use crate::lease::expiry::LeaseTracker;
 use crate::metrics::Metrics;
+use crate::metrics::meter::Meter;
 use crate::raft::node::{InitialMember, RaftConfig, RaftNode, Storage};
 use crate::raft::probe::{LogProbe, RaftProbe};
 use crate::raft::{ApplySink, Consensus};
@@ -112,7 +113,10 @@ impl Member {
             env: Arc::clone(&config.env),
             sink: Arc::new(sink),
             timings: config.timings.clone(),
-            meter: None,
+            meter: Some(Meter::new(
+                Arc::clone(&config.env),
+                Arc::clone(&shared.metrics),
+            )),
             space_limits: SpaceLimits {
                 disk: Arc::new(UnlimitedSpace),
                 ..config.space_limits()

@@ -13,6 +13,7 @@ use kontiki_base::net::{
     NetError, PeerNet, PeerReceiver, PeerRpc, PeerSender, PeerStream, PeerStreamHalves,
 };
 use kontiki_mvcc::Batch;
+use prometheus_client::metrics::gauge::Gauge;
 
 use crate::engine::{AppliedMark, BoxView, Engine, EngineError};
 use crate::metrics::{FromPeer, Metrics, ToPeer};
@@ -36,6 +37,11 @@ impl Meter {
             inner,
             meter: self.clone(),
         })
+    }
+
+    /// Returns the gauge for the moving average of the fsync latency.
+    pub(crate) fn recent_fsync(&self) -> Gauge {
+        self.metrics.recent_sync.clone()
     }
 
     /// Wraps an engine to record commit latency.
@@ -155,12 +161,7 @@ impl WalFile for Metered<dyn WalFile> {
         let start = self.meter.env.now_mono();
         let result = self.inner.sync();
         let elapsed = self.meter.env.now_mono().since(start);
-        let metrics = &self.meter.metrics;
-        metrics.fsync.observe(elapsed.as_secs_f64());
-        metrics.recent_sync.inc_by(
-            (i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX) - metrics.recent_sync.get())
-                / 16,
-        );
+        self.meter.metrics.fsync.observe(elapsed.as_secs_f64());
         result
     }
 }

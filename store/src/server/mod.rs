@@ -232,7 +232,8 @@ async fn serve(
     let clients = kontiki_proto::files::connections(config.connections.max_connections);
     if clients < config.connections.max_connections {
         tracing::warn!(
-            clients,
+            allowed = clients,
+            wanted = config.connections.max_connections,
             "the open file limit restricts client connections; raise it (LimitNOFILE, ulimit -n)"
         );
     }

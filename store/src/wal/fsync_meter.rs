@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use parking_lot::{Mutex, MutexGuard};
+use prometheus_client::metrics::gauge::Gauge;
 
 /// An fsync can count as hung after this many times the threshold for a slow one.
 const HUNG_FACTOR: u32 = 15;
@@ -15,6 +16,8 @@ pub struct FsyncMeter {
     env: Arc<dyn Env>,
     slow_threshold: Duration,
     state: Mutex<State>,
+    /// The moving average of the batches' durations, in microseconds.
+    mean_micros: Gauge,
 }
 
 #[derive(Default)]
@@ -53,11 +56,12 @@ impl FsyncSample {
 
 impl FsyncMeter {
     /// Creates a meter that counts the batches that take longer than `slow_threshold`.
-    pub fn new(env: Arc<dyn Env>, slow_threshold: Duration) -> Arc<Self> {
+    pub fn new(env: Arc<dyn Env>, slow_threshold: Duration, mean_micros: Gauge) -> Arc<Self> {
         Arc::new(Self {
             env,
             slow_threshold,
             state: Mutex::default(),
+            mean_micros,
         })
     }
 
@@ -94,6 +98,9 @@ impl FsyncMeter {
         state.last = started_at.map_or(Duration::ZERO, |at| now.since(at));
         state.ended_at = Some(now);
         state.slow_count += u64::from(state.last > self.slow_threshold);
+        let micros = i64::try_from(state.last.as_micros()).unwrap_or(i64::MAX);
+        self.mean_micros
+            .inc_by((micros - self.mean_micros.get()) / 16);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -6,8 +6,8 @@
 //! a better member wins if it can.
 //!
 //! An election needs two fsyncs in a row: the candidate's and the voters'. A member that knows of an
-//! election therefore measures the disks before it starts another one. On slow disks, a fixed timeout
-//! would interrupt every election before it ends.
+//! election therefore measures the disks of the voters that it needs before it starts another one. On
+//! slow disks, a fixed timeout would interrupt every election before it ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +55,10 @@ struct Election {
 
 /// What a member does to get a leader.
 enum Action {
-    Campaign,
+    Campaign {
+        /// The voters that have not granted the pre-vote.
+        non_supporters: Vec<u64>,
+    },
     /// Moves to this term, because voters that are in it refuse earlier ones.
     RaiseTerm(u64),
     /// Asks this member, which has a better log, to campaign.
@@ -144,7 +147,7 @@ impl Campaigner {
             return Ok(remaining);
         }
         if let Some(action) = self.choose_action(&state).await
-            && self.has_election_ended(&state).await
+            && self.has_election_ended(&state, &action).await
         {
             self.act(&state, action).await?;
         }
@@ -213,10 +216,19 @@ impl Campaigner {
         let leader = inner.leader().map(|leader| leader.id.get());
         let silent = leader.filter(|_| self.refused_since.is_none() && !has_passed);
         let asked_at = inner.now();
-        let answers = pre_vote::ask(&inner, membership, &request, silent).await;
+        // After a failed election, it matters which voters would grant, and not only how many.
+        let linger = inner.timings.heartbeat / 4 * u32::from(self.election.is_some());
+        let answers = pre_vote::ask(&inner, membership, &request, silent, linger).await;
         answers.values().for_each(|it| self.observe(it.vote));
+        let has_granted = |id: &u64| answers.get(id).is_some_and(|it| it.vote_granted);
+        let campaign = Action::Campaign {
+            non_supporters: membership
+                .voter_ids()
+                .filter(|id| !has_granted(id))
+                .collect(),
+        };
         if pre_vote::is_won(membership, &answers) {
-            return (!pre_vote::has_rival(&inner, asked_at)).then_some(Action::Campaign);
+            return (!pre_vote::has_rival(&inner, asked_at)).then_some(campaign);
         }
         let refused_since = *self.refused_since.get_or_insert(inner.now());
         let latest_term = latest_term(&answers);
@@ -224,7 +236,7 @@ impl Campaigner {
             return Some(Action::RaiseTerm(latest_term));
         }
         if inner.nomination.hub(term + 1).is_some() {
-            return Some(Action::Campaign);
+            return Some(campaign);
         }
         // A member with a better log gets the time to win by itself.
         let holder = inner.lease.last_renewal(term).map(|it| it.holder);
@@ -238,7 +250,7 @@ impl Campaigner {
     }
 
     /// Returns whether the last election has had the time that the disks need. If not, extends it.
-    async fn has_election_ended(&mut self, state: &RaftState) -> bool {
+    async fn has_election_ended(&mut self, state: &RaftState, next: &Action) -> bool {
         let inner = &self.inner;
         let Some(election) = &mut self.election else {
             return true;
@@ -248,7 +260,12 @@ impl Campaigner {
         }
         // Mutant M127: the election timeout does not follow the disks.
         mutant!("M127", return true);
-        let view = survey::own_view(inner).await;
+        let excluded = match next {
+            // Mutant M140: the disk of a voter that refuses the candidate sets the election timeout.
+            Action::Campaign { non_supporters } => mutant!("M140", &non_supporters[..], &[]),
+            Action::RaiseTerm(_) | Action::Nominate(_) => &[],
+        };
+        let view = survey::view_without(inner, excluded).await;
         let own = inner.fsync_meter.sample().latency();
         let quorum = survey::quorum_latency(state.membership.membership(), &view, Assume::Best);
         // Each of the two fsyncs can wait for an earlier one.
@@ -271,10 +288,10 @@ impl Campaigner {
         match action {
             Action::RaiseTerm(term) => inner.raise_term(Term::new(term)).await,
             // openraft lets no leader campaign, and a transfer cannot be taken back.
-            Action::Campaign if state.role == ServerState::Leader => {
+            Action::Campaign { .. } if state.role == ServerState::Leader => {
                 inner.raise_term(Term::new(term + 1)).await
             }
-            Action::Campaign => {
+            Action::Campaign { .. } => {
                 self.refused_since = None;
                 inner.raft.trigger().elect(false).await
             }

@@ -5,6 +5,8 @@
 //! and replicates its log to the hub. It has no quorum and releases its followers, so the hub wins
 //! the next election. Relaying a message cannot affect Raft's safety.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kontiki_base::ids::{MemberId, Term};
 use kontiki_base::kv::KvError;
@@ -42,7 +44,7 @@ pub(super) async fn pick(
     let (nominee, answer) = nominees[usize::try_from(index).ok()?];
     // The first refusals do not tell a better log from a leader's lease.
     let request = VoteRequest::new(request.vote, answer.last_log_id);
-    let answers = pre_vote::ask(inner, membership, &request, None).await;
+    let answers = pre_vote::ask(inner, membership, &request, None, Duration::ZERO).await;
     pre_vote::is_won(membership, &answers).then_some(*nominee)
 }
 
@@ -72,6 +74,9 @@ pub(crate) async fn prepare(inner: &Inner, hub: MemberId, term: Term) -> Result<
     let is_leading = inner.leader().is_some_and(|leader| leader.id == inner.id);
     if own_term >= term || (is_leading && !inner.lease.has_passed(own_term.get())) {
         return refuse("this member leads, or is in a later term");
+    }
+    if inner.fsync_meter.is_hung() {
+        return refuse("this member's disk hangs");
     }
     let address = address_of(inner, hub)?;
     if survey::probe(inner, hub.get(), &address).await.is_none() {

@@ -3,6 +3,7 @@
 //! A voter answers from the state of its WAL, so the answer never waits for a disk.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kontiki_base::env::MonoTime;
@@ -11,6 +12,7 @@ use kontiki_base::net::PeerRpc;
 use openraft::raft::{VoteRequest, VoteResponse};
 
 use crate::raft::inner::Inner;
+use crate::raft::task::with_timeout;
 use crate::raft::types::{self, Membership, TypeConfig, Vote, is_quorum};
 use crate::raft::wire;
 
@@ -62,12 +64,13 @@ pub(super) fn is_won(membership: &Membership, answers: &Answers) -> bool {
 }
 
 /// Sends `request` to the voters, and collects answers until a quorum has granted it. Does not wait
-/// for `silent`, a voter that is unlikely to answer.
+/// for `silent`, a voter that is unlikely to answer. After a win, waits `linger` for more answers.
 pub(super) async fn ask(
     inner: &Inner,
     membership: &Membership,
     request: &VoteRequest<TypeConfig>,
     silent: Option<u64>,
+    linger: Duration,
 ) -> Answers {
     let me = inner.id.get();
     let mut pending = Vec::from_iter(membership.voter_ids().filter(|id| *id != me));
@@ -88,6 +91,14 @@ pub(super) async fn ask(
         if pending.iter().all(|id| Some(*id) == silent) {
             break;
         }
+    }
+    if is_won(membership, &answers) && !linger.is_zero() {
+        let rest = async {
+            while let Some((id, answer)) = calls.next().await {
+                answers.extend(answer.map(|answer| (id, answer)));
+            }
+        };
+        with_timeout(&*inner.env, linger, rest).await;
     }
     answers
 }

@@ -5,7 +5,7 @@
 //! better, as when all disks are slow, it stays, however slow it is.
 //!
 //! - **Commits have stalled.** The leader's quorum has a disk that hangs, or a link that drops large
-//!   packets. Any member with a much faster quorum is better, also a witness.
+//!   packets or loses many. Any member with a much faster quorum is better, also a witness.
 //! - **Its own disk is slow.** The followers can commit without the leader's disk, so one stall is
 //!   tolerated while it holds up no write. Three slow fsyncs within 30 seconds are not.
 
@@ -137,13 +137,22 @@ async fn watch_symptoms(inner: &Inner) {
         }) else {
             continue;
         };
-        let successor = find_better_member(inner, symptom).await;
-        next_survey = inner.now().plus(backoff.next_delay());
-        // The symptom may have ended before the others measured their disks.
+        let mut successor = find_better_member(inner, symptom).await;
+        // The symptom may have ended before the others measured their disks. But the stalls on a lossy
+        // link end and begin all the time, so a second survey decides.
         let status = inner.status.borrow().clone();
-        if let Some((successor, reason)) = successor
-            && detector.symptom(inner, &status).is_some()
-        {
+        if successor.is_some() && detector.symptom(inner, &status).is_none() {
+            let meter = &inner.fsync_meter;
+            let may_be_link = symptom == Symptom::StalledCommits
+                && meter.sample().latency() <= meter.slow_threshold();
+            // Mutant M134: a leader keeps a quorum that needs a lossy link.
+            successor = match mutant!("M134", may_be_link, false) {
+                true => find_better_member(inner, symptom).await,
+                false => None,
+            };
+        }
+        next_survey = inner.now().plus(backoff.next_delay());
+        if let Some((successor, reason)) = successor {
             tracing::warn!(%successor, ?symptom, "another member is faster; transferring leadership");
             cooldown_until = inner.now().plus(TRANSFER_COOLDOWN_PERIOD);
             transfer::resign_to(inner, successor, reason).await;
@@ -159,7 +168,7 @@ fn write_latency(
     assume: Assume,
 ) -> Option<Duration> {
     let quorum = survey::quorum_latency(membership, view, assume)?;
-    Some(quorum.max(survey::disk_latency(view, id, assume)?))
+    Some(quorum.max(survey::ack_latency(view, id, assume)?))
 }
 
 /// Returns a member that would be a clearly better leader, and the reason to give way to it.
@@ -183,14 +192,23 @@ async fn find_better_member(inner: &Inner, symptom: Symptom) -> Option<(MemberId
     let has_stalled = mutant!("M131", symptom == Symptom::StalledCommits, false);
     let has_slow_disk = inner.fsync_meter.sample().latency() > slow;
     let margin = inner.timings.election.0;
+    let can_commit = survey::quorum_latency(membership, &own, Assume::Worst).is_some();
     let best = |views: &Views| {
         let better = views.iter().filter_map(|(id, view)| {
+            // A member that gets no entries from this one needs several elections to catch up, and
+            // may never. That is worse than slow commits.
+            if can_commit && !own.contains_key(id) {
+                return None;
+            }
             let latency = write_latency(membership, *id, view, Assume::Worst)?;
             let can_lead = can_lead(inner, MemberId::new(*id));
             let is_faster = own_latency.is_some_and(|own| latency * 2 < own);
             let reason = if has_slow_disk && is_faster && can_lead {
                 HandOver::StallingDisk
-            } else if has_stalled && survey::commits_sooner(membership, view, &own, margin) {
+            } else if has_stalled
+                && (is_faster || !can_commit)
+                && survey::commits_sooner(membership, view, &own, margin)
+            {
                 own_latency.map_or(HandOver::Unreachable, |_| HandOver::StallingDisk)
             } else {
                 return None;

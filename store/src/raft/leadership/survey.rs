@@ -1,4 +1,4 @@
-//! Measures which voters a member can replicate to, and how fast their disks are.
+//! Measures which voters a member can replicate to, and how fast their disks and links are.
 //!
 //! A leader gives way only to a member that the same test, at the same time, shows to be better.
 //! Members probe only when there is such a decision to make.
@@ -16,7 +16,7 @@ use crate::raft::task::with_timeout;
 use crate::raft::types::{Membership, is_quorum};
 use crate::raft::wire;
 use crate::raft::wire::admin::{AdminRequest, decode_reply};
-use crate::raft::wire::survey::{FsyncLatency, View, Views, get_latency, get_views, put_latency};
+use crate::raft::wire::survey::{AckLatency, View, Views, get_latency, get_views, put_latency};
 
 /// The message of a probe. It is larger than a jumbo frame, because a link that drops large packets
 /// still carries heartbeats.
@@ -24,6 +24,8 @@ static PADDING: [u8; 10_000] = [0; 10_000];
 
 /// Shorter than the time after which the transport closes a connection that is stuck.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_400);
+/// Shorter than the time for which the other member waits.
+const LINK_TEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time to wait for a member's own view.
 const VIEW_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// A measured fsync is repeated after its own duration, within these bounds.
@@ -41,13 +43,13 @@ pub(super) enum Assume {
     Worst,
 }
 
-/// Returns how long the fastest quorum in `view` needs for an fsync, or `None` if there is no quorum.
+/// Returns how long the fastest quorum in `view` needs for a commit, or `None` if there is no quorum.
 pub(super) fn quorum_latency(
     membership: &Membership,
     view: &View,
     assume: Assume,
 ) -> Option<Duration> {
-    let latency_of = |id: u64| disk_latency(view, id, assume);
+    let latency_of = |id: u64| ack_latency(view, id, assume);
     let latencies = view.keys().filter_map(|id| latency_of(*id));
     latencies
         .filter(|limit| {
@@ -58,14 +60,14 @@ pub(super) fn quorum_latency(
         .min()
 }
 
-/// Returns how long one member of `view` needs for an fsync.
-pub(super) fn disk_latency(view: &View, id: u64, assume: Assume) -> Option<Duration> {
+/// Returns how long one member of `view` needs to acknowledge an entry.
+pub(super) fn ack_latency(view: &View, id: u64, assume: Assume) -> Option<Duration> {
     let latency = view.get(&id)?;
     (latency.is_measured || assume == Assume::Best).then_some(latency.at_least)
 }
 
 /// Returns the latency of this member's disk. If it is idle, writes to it first.
-async fn measure_disk(inner: &Inner) -> FsyncLatency {
+async fn measure_disk(inner: &Inner) -> AckLatency {
     let before = inner.fsync_meter.sample();
     let is_recent = before.pending.is_zero()
         && before
@@ -83,18 +85,19 @@ async fn measure_disk(inner: &Inner) -> FsyncLatency {
         has_completed = with_timeout(&*inner.env, MEASUREMENT_TIMEOUT, fsync).await == Some(true);
     }
     let after = inner.fsync_meter.sample();
-    FsyncLatency {
+    AckLatency {
         at_least: after.latency(),
         is_measured: (has_completed || !after.is_overdue()) && !inner.is_waiting_for_space(),
     }
 }
 
-/// Serves [`PeerRpc::Probe`]. A caller that only tests the port sends nothing.
+/// Serves [`PeerRpc::Probe`].
 pub(crate) async fn serve_probe(
     inner: &Inner,
     mut stream: Box<dyn PeerStream>,
 ) -> Result<(), NetError> {
-    if let Some(Some(Ok(_))) = with_timeout(&*inner.env, PROBE_TIMEOUT, stream.recv()).await {
+    let message = with_timeout(&*inner.env, PROBE_TIMEOUT, stream.recv()).await;
+    if matches!(message, Some(Some(Ok(message))) if message.len() == PADDING.len()) {
         let mut reply = BytesMut::new();
         put_latency(&mut reply, measure_disk(inner).await);
         stream.send(reply.freeze()).await?;
@@ -102,29 +105,64 @@ pub(crate) async fn serve_probe(
     Ok(())
 }
 
+/// Returns whether a large message arrives on a new [`PeerRpc::Probe`] stream. It is shorter than a
+/// probe, so the other member does not measure its disk, and only closes the stream.
+pub(crate) async fn test_link(inner: &Inner, mut stream: Box<dyn PeerStream>) -> bool {
+    let exchange = async {
+        // A member of the last release has closed the stream already.
+        if stream.send(Bytes::from_static(&PADDING[1..])).await.is_ok() {
+            stream.recv().await;
+        }
+    };
+    with_timeout(&*inner.env, LINK_TEST_TIMEOUT, exchange)
+        .await
+        .is_some()
+}
+
 /// Sends a large message to a member, on a connection of its own. Returns `None` if it does not
 /// arrive.
-pub(super) async fn probe(inner: &Inner, id: u64, address: &str) -> Option<FsyncLatency> {
+pub(super) async fn probe(inner: &Inner, id: u64, address: &str) -> Option<AckLatency> {
     let exchange = async {
         let opening = inner.net.open(MemberId::new(id), address, PeerRpc::Probe);
         let mut stream = opening.await.ok()?;
+        let sent_at = inner.now();
         let sent = stream.send(Bytes::from_static(&PADDING)).await;
         match (sent, stream.recv().await) {
             (_, Some(Err(NetError::Refused { .. }))) => None,
-            (Ok(()), Some(Ok(reply))) => wire::decode(reply, get_latency).ok(),
+            (Ok(()), Some(Ok(reply))) => {
+                let disk = wire::decode(reply, get_latency).ok()?;
+                Some(with_link_delay(disk, inner.now().since(sent_at)))
+            }
             // During an upgrade, a member of the last release closes the stream without a reply.
-            _ => Some(FsyncLatency::default()),
+            _ => Some(AckLatency::default()),
         }
     };
     with_timeout(&*inner.env, PROBE_TIMEOUT, exchange).await?
 }
 
-/// Probes the voters, until a quorum with fast disks has answered.
+/// Adds the part of a probe's `round_trip` that the disk does not explain, such as retransmissions.
+fn with_link_delay(disk: AckLatency, round_trip: Duration) -> AckLatency {
+    // The probe's fsync can wait for an earlier one.
+    let measuring = (disk.at_least * 2).min(MEASUREMENT_TIMEOUT);
+    AckLatency {
+        at_least: disk.at_least + round_trip.saturating_sub(measuring),
+        ..disk
+    }
+}
+
+/// Probes the voters, until a fast quorum has answered.
 pub(super) async fn own_view(inner: &Inner) -> View {
+    view_without(inner, &[]).await
+}
+
+/// Like [`own_view`], without the voters `excluded`.
+pub(super) async fn view_without(inner: &Inner, excluded: &[u64]) -> View {
     let stored = inner.current_membership();
     let membership = stored.membership();
-    let voters = membership.voter_ids();
+    let mut voters = Vec::from_iter(membership.voter_ids());
+    voters.retain(|id| !excluded.contains(id));
     let mut probes: FuturesUnordered<_> = voters
+        .into_iter()
         .map(async |id| {
             if id == inner.id.get() {
                 return Some((id, measure_disk(inner).await));
@@ -225,7 +263,7 @@ mod tests {
     fn view(disks: &[(u64, u64, bool)]) -> View {
         let latency = |&(id, ms, is_measured): &(u64, u64, bool)| {
             let at_least = Duration::from_millis(ms);
-            let latency = FsyncLatency {
+            let latency = AckLatency {
                 at_least,
                 is_measured,
             };

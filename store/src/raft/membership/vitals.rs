@@ -8,6 +8,7 @@ use kontiki_proto::store::Vitals;
 use prost::Message as _;
 
 use crate::raft::inner::Inner;
+use crate::raft::leadership::survey;
 
 fn address_of(inner: &Inner, to: MemberId) -> Result<String, NetError> {
     inner.address_of(to).ok_or_else(|| NetError::Unreachable {
@@ -35,11 +36,16 @@ pub(crate) fn serve(inner: &Inner, request: Bytes) -> Result<Bytes, prost::Decod
     Ok(encode_local(inner))
 }
 
-/// Opens a new connection to the peer port of `to`. A refusal also shows that the port works.
+/// Opens a new connection to the peer port of `to`, and sends a large message. A refusal also shows
+/// that the port works.
 pub(crate) async fn probe(inner: &Inner, to: MemberId) -> Result<(), NetError> {
     let address = address_of(inner, to)?;
     match inner.net.open(to, &address, PeerRpc::Probe).await {
-        Ok(_) | Err(NetError::Refused { .. }) => Ok(()),
+        Ok(stream) => {
+            let has_arrived = survey::test_link(inner, stream).await;
+            has_arrived.then_some(()).ok_or(NetError::Timeout { to })
+        }
+        Err(NetError::Refused { .. }) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -353,7 +353,18 @@ async fn receive_snapshot(
     mut stream: Box<dyn PeerStream>,
     offer: SnapshotOffer,
 ) -> Result<(), RpcError> {
-    let (vote, snapshot) = snapshot::receive(network, &mut *stream, offer).await?;
+    let term = Term::new(offer.vote.leader_id.term);
+    // A sender that has frozen must not keep the next leader's snapshot waiting.
+    let is_deposed = async {
+        while inner.last_vote_term() <= term {
+            inner.env.sleep(inner.timings.heartbeat).await;
+        }
+    };
+    let (vote, snapshot) = tokio::select! {
+        biased;
+        received = snapshot::receive(network, &mut *stream, offer) => received?,
+        () = is_deposed => return Err(TransferError::SenderDeposed.into()),
+    };
     let SnapshotData::Files(dir) = &snapshot.snapshot else {
         return Err(TransferError::NoFiles.into());
     };

@@ -28,7 +28,7 @@ use kontiki_base::env::Task;
 use kontiki_base::ids::MemberId;
 use kontiki_base::kv::KvError;
 use kontiki_base::net::{NetError, PeerHandler};
-use kontiki_base::problem::Problem;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_mvcc::{Command, Outcome};
 use kontiki_proto::store::{HandOver, MemberObservations, Replaced, Silent};
 use kontiki_proto::trace::TraceContext;
@@ -253,7 +253,7 @@ impl RaftNode {
         Box::pin(async move { vitals::exchange(&inner, with).await })
     }
 
-    /// Checks that a member's peer port accepts a new connection.
+    /// Checks that a member's peer port accepts a new connection, and a large message.
     pub fn probe_peer_port(&self, of: MemberId) -> BoxFuture<'static, Result<(), NetError>> {
         let inner = self.inner.clone();
         Box::pin(async move { vitals::probe(&inner, of).await })
@@ -330,6 +330,10 @@ impl Consensus for RaftNode {
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.inner.peers.problems(self.inner.now());
         problems.extend(disk_space::problem(&self.inner));
+        problems.extend(self.inner.fsync_meter.is_hung().then(|| {
+            let remedy = "check its disk, and the kernel's log";
+            Problem::new(Cause::SlowDisk, "has a disk that hangs", remedy)
+        }));
         problems
     }
 

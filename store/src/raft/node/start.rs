@@ -95,7 +95,13 @@ async fn load_member(config: &mut RaftConfig, cluster: u64) -> Result<LoadedMemb
         None => opened,
     };
     // An fsync counts as slow after half the minimum election timeout.
-    let meter = FsyncMeter::new(config.env.clone(), config.timings.election.0 / 2);
+    let slow_threshold = config.timings.election.0 / 2;
+    let mean_fsync = config.meter.as_ref().map(|meter| meter.recent_fsync());
+    let meter = FsyncMeter::new(
+        config.env.clone(),
+        slow_threshold,
+        mean_fsync.unwrap_or_default(),
+    );
     let wal = open_wal(&opened, &config.env, meter.clone()).await?;
     check_wal_not_lost(&wal, &opened)?;
     let applied = opened.engine.applied();

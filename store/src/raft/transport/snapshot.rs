@@ -60,6 +60,8 @@ pub(crate) enum TransferError {
     Incoming(#[from] IncomingError),
     #[error("timed out waiting for the snapshot sender")]
     SenderTimeout,
+    #[error("the sender is no longer the leader")]
+    SenderDeposed,
     #[error("the snapshot stream ended early")]
     EndedEarly,
     #[error("invalid file name in snapshot: {0:?}")]

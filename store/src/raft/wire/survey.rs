@@ -7,27 +7,27 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{get_bool, get_u64};
 
-/// The time that a member's disk needs for an fsync.
+/// The time until a voter acknowledges an entry: its fsync, and the delay of the link to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FsyncLatency {
+pub(crate) struct AckLatency {
     pub(crate) at_least: Duration,
     /// Whether an fsync has just completed in about that time. If not, the disk may hang.
     pub(crate) is_measured: bool,
 }
 
-/// The voters that answer one member's probe, including that member, with their disks' latencies.
-pub(crate) type View = BTreeMap<u64, FsyncLatency>;
+/// The voters that answer one member's probe, including that member, with their latencies.
+pub(crate) type View = BTreeMap<u64, AckLatency>;
 
 /// The views of several members.
 pub(crate) type Views = BTreeMap<u64, View>;
 
-pub(crate) fn put_latency(out: &mut BytesMut, latency: FsyncLatency) {
+pub(crate) fn put_latency(out: &mut BytesMut, latency: AckLatency) {
     out.put_u64(u64::try_from(latency.at_least.as_micros()).unwrap_or(u64::MAX));
     out.put_u8(latency.is_measured.into());
 }
 
-pub(crate) fn get_latency(buf: &mut Bytes) -> Option<FsyncLatency> {
-    Some(FsyncLatency {
+pub(crate) fn get_latency(buf: &mut Bytes) -> Option<AckLatency> {
+    Some(AckLatency {
         at_least: Duration::from_micros(get_u64(buf)?),
         is_measured: get_bool(buf)?,
     })
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn views_round_trip() {
-        let latency = |ms, is_measured| FsyncLatency {
+        let latency = |ms, is_measured| AckLatency {
             at_least: Duration::from_millis(ms),
             is_measured,
         };
