@@ -36,7 +36,7 @@ const MAX_MESSAGE_BYTES: usize = 8 << 10;
 /// More than the socket's buffer holds by default.
 const MAX_QUEUED_MESSAGES: usize = 1_000;
 
-/// A change that concerns no pod's device. Routes are those of the main table.
+/// A change of the host's network. Routes are those of the main table.
 pub(crate) enum Change {
     Link,
     /// The address may only have been renewed.
@@ -44,6 +44,8 @@ pub(crate) enum Change {
     AddressRemoved(Address),
     RouteAdded(Route),
     RouteRemoved,
+    /// A pod's device or a route through it has changed. The other changes concern no such device.
+    PodDevice,
 }
 
 /// A subscription in the network namespace in which it was created.
@@ -149,19 +151,25 @@ impl HostChanges {
         };
         let is_of_host = |device: &u32| !self.pod_devices.contains(device);
         let address = |message| parse_address(&message).filter(|found| is_of_host(&found.device));
-        let route = |message| parse_route(&message).filter(|r| r.devices.iter().all(is_of_host));
+        let route = |message, change: fn(Route) -> Change| {
+            let route = parse_route(&message)?;
+            Some(match route.devices.iter().all(is_of_host) {
+                true => change(route),
+                false => Change::PodDevice,
+            })
+        };
         match message {
             RouteNetlinkMessage::NewAddress(message) => address(message).map(Change::AddressAdded),
             RouteNetlinkMessage::DelAddress(message) => {
                 address(message).map(Change::AddressRemoved)
             }
-            RouteNetlinkMessage::NewRoute(message) => route(message).map(Change::RouteAdded),
-            RouteNetlinkMessage::DelRoute(message) => route(message).map(|_| Change::RouteRemoved),
+            RouteNetlinkMessage::NewRoute(message) => route(message, Change::RouteAdded),
+            RouteNetlinkMessage::DelRoute(message) => route(message, |_| Change::RouteRemoved),
             RouteNetlinkMessage::NewLink(message) => {
                 let link = parse_link(&message);
                 if is_pod_device(&link.name) {
                     self.pod_devices.insert(link.index);
-                    return None;
+                    return Some(Change::PodDevice);
                 }
                 self.pod_devices.remove(&link.index);
                 Some(Change::Link)
@@ -187,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn devices_of_pods_are_ignored_and_lost_notifications_count_as_a_change() {
+    async fn devices_of_pods_are_set_apart_and_lost_notifications_count_as_a_change() {
         if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
             return kontiki_skip::skip("needs root");
         }
@@ -195,7 +203,8 @@ mod tests {
         let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
         let mut changes = HostChanges::subscribe(&env, |change| match change {
             Change::AddressRemoved(address) if address.device == 1 => true,
-            _ => panic!("a pod's device has caused a change"),
+            Change::PodDevice => false,
+            _ => panic!("a pod's device counts as the host's"),
         });
         ip(
             "link add veth0123abcd up type veth peer name veth4567cdef\n\

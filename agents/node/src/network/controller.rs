@@ -85,6 +85,7 @@ impl<'a> Controller<'a> {
         tokio::join!(
             watch_nodes,
             self.keep_configured(),
+            self.keep_pod_routes(),
             self.keep_forwarding(),
             self.keep_probing(),
             self.check_pod_addresses(&pods),
@@ -104,7 +105,6 @@ impl<'a> Controller<'a> {
         let mut resync = env.sleep(RESYNC_INTERVAL);
         let mut is_resync = true;
         let mut behind_router = BTreeSet::new();
-        let mut pod_routes = PodRoutes::default();
         let mut closed: BoxFuture<'_, ()> = Box::pin(std::future::pending());
         loop {
             let previous_canaries = canaries.clone();
@@ -114,8 +114,7 @@ impl<'a> Controller<'a> {
             }
             let result = self
                 .reconcile(snapshot, is_resync, &mut canaries, &mut behind_router)
-                .await
-                .and(self.restore_pod_routes(&mut pod_routes).await);
+                .await;
             if is_resync || result.is_err() {
                 resync = env.sleep(if result.is_ok() {
                     RESYNC_INTERVAL
@@ -147,13 +146,12 @@ impl<'a> Controller<'a> {
         }
     }
 
-    /// The routes of another CNI plugin are left to that plugin.
-    async fn restore_pod_routes(&self, routes: &mut PodRoutes) -> Result<()> {
-        let own_cidrs = self.own_cidrs.borrow().clone().unwrap_or_default();
-        if own_cidrs.is_empty() || !self.has_own_network() {
-            return Ok(());
+    async fn keep_pod_routes(&self) {
+        if self.has_own_network() {
+            PodRoutes::default()
+                .run(&self.config.env, self.own_cidrs.subscribe())
+                .await;
         }
-        routes.restore(&own_cidrs).await
     }
 
     async fn has_mtu_changed(&self) -> bool {

@@ -1,25 +1,58 @@
 //! Restores the routes to the node's own pods. The CNI plugin adds each of them only once.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kontiki_base::env::Env;
 use kontiki_machinery::cidr::IpNet;
 use nix::libc::{ENETDOWN, ENODEV};
+use tokio::sync::watch;
 
 use super::routes::ROUTE_PROTOCOL;
+use crate::host::changes::{Change, HostChanges};
 use crate::host::netlink::{Netlink, NextHop, Route};
+
+/// How often the routes are checked without a change, also after a failure.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The device of each pod address that has had a route.
 #[derive(Debug, Default)]
 pub(super) struct PodRoutes(BTreeMap<IpNet, u32>);
 
 impl PodRoutes {
+    /// Runs until `own_cidrs` is closed. There are none if the routes belong to another CNI plugin.
+    pub(super) async fn run(
+        mut self,
+        env: &Arc<dyn Env>,
+        mut own_cidrs: watch::Receiver<Option<Vec<IpNet>>>,
+    ) {
+        let is_relevant = |change: &Change| !matches!(change, Change::AddressAdded(_));
+        let mut host = HostChanges::subscribe(env, is_relevant);
+        loop {
+            let cidrs = own_cidrs.borrow_and_update().clone().unwrap_or_default();
+            if !cidrs.is_empty()
+                && let Err(error) = self.restore(&cidrs).await
+            {
+                tracing::warn!("{error:#}; retrying");
+            }
+            tokio::select! {
+                () = host.changed() => {}
+                () = env.sleep(RESYNC_INTERVAL) => {}
+                changed = own_cidrs.changed() => if changed.is_err() {
+                    return;
+                },
+            }
+        }
+    }
+
     /// Records the routes to pods in `pod_cidrs`, and adds those again that have been deleted while
     /// their devices still exist.
     ///
     /// # Errors
     /// Returns the last failure. All other routes have still been restored.
-    pub(super) async fn restore(&mut self, pod_cidrs: &[IpNet]) -> Result<()> {
+    async fn restore(&mut self, pod_cidrs: &[IpNet]) -> Result<()> {
         let netlink = Netlink::connect().context("cannot open a netlink socket")?;
         let present = netlink.routes().await.context("cannot list the routes")?;
         let to_pods = present.iter().filter_map(|route| to_pod(route, pod_cidrs));
@@ -60,7 +93,7 @@ fn to_pod(route: &Route, pod_cidrs: &[IpNet]) -> Option<(IpNet, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::command::run;
+    use crate::host::command;
 
     #[tokio::test]
     async fn route_returns_for_as_long_as_the_pods_device_exists() {
@@ -69,10 +102,12 @@ mod tests {
         }
         let mut routes = PodRoutes::default();
         let mut routes_after = async |commands: &str| {
-            run("ip", &["-batch", "-"], commands).await.unwrap();
+            command::run("ip", &["-batch", "-"], commands)
+                .await
+                .unwrap();
             let pod_cidrs = ["10.244.1.0/24".parse().unwrap()];
             routes.restore(&pod_cidrs).await.unwrap();
-            let listed = run("ip", &["route", "show"], "").await.unwrap();
+            let listed = command::run("ip", &["route", "show"], "").await.unwrap();
             Vec::from_iter(listed.lines().filter_map(|line| line.split(' ').next())).join(" ")
         };
         let setup = "link add v0 up type veth peer name v1\nlink set v1 up\n\
@@ -83,5 +118,45 @@ mod tests {
         assert_eq!(routes_after("link set v0 up\n").await, "10.244.1.5");
         assert_eq!(routes_after("link delete v0\n").await, "");
         assert!(routes.0.is_empty());
+    }
+
+    #[tokio::test]
+    async fn deleted_route_of_a_new_pod_returns_without_a_resync() {
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+            return kontiki_skip::skip("needs root");
+        }
+        let env: Arc<dyn Env> = Arc::new(kontiki_proto::env::SystemEnv::new());
+        let cidrs = vec!["10.244.1.0/24".parse().unwrap()];
+        let ip = async |commands: &str| {
+            command::run("ip", &["-batch", "-"], commands)
+                .await
+                .unwrap()
+        };
+        let delete = async |pod: &str| {
+            ip(&format!("route del {pod}\n")).await;
+            let is_back = async || ip("route show\n").await.contains(pod);
+            kontiki_wait::eventually("the route is restored", is_back).await;
+        };
+        ip("link set lo up\nroute add 10.244.1.4 dev lo\n").await;
+        let mut routes = PodRoutes::default();
+        routes.restore(&cidrs).await.unwrap();
+        let test = async {
+            ip(
+                "link add veth0123abcd up type veth peer name eth0\nlink set eth0 up\n\
+                route add 10.244.1.5 dev veth0123abcd\n",
+            )
+            .await;
+            // The pass that restores the older route records the new one.
+            delete("10.244.1.4").await;
+            for _ in 0..3 {
+                delete("10.244.1.5").await;
+            }
+        };
+        let cidrs = watch::Sender::new(Some(cidrs));
+        tokio::select! {
+            biased;
+            () = routes.run(&env, cidrs.subscribe()) => unreachable!(),
+            () = test => {}
+        }
     }
 }

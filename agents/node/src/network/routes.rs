@@ -22,6 +22,7 @@ pub(crate) fn may_need_repair(change: &Change) -> bool {
         Change::AddressAdded(address) => !address.is_floating && address.device != LOOPBACK,
         Change::RouteAdded(route) => route.protocol != ROUTE_PROTOCOL,
         Change::Link | Change::AddressRemoved(_) | Change::RouteRemoved => true,
+        Change::PodDevice => false,
     }
 }
 
