@@ -158,7 +158,7 @@ impl BootstrapController {
             0 | 1 => servers.clone(),
             _ => publisher.prober.probe(&self.ctx.env, &servers).await,
         };
-        self.reconcile_endpoints(&self.advertise.select(&servers, reachable))
+        self.reconcile_endpoints(&self.advertise.states().select(&servers, reachable))
             .await?;
         if publisher.cleaned_for.as_ref() != Some(&servers) {
             self.delete_unused_slices(&servers).await?;

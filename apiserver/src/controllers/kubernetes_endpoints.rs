@@ -43,6 +43,17 @@ impl EndpointStates {
     pub fn of(&self, address: SocketAddr) -> EndpointState {
         self.known.get(&address).copied().unwrap_or(self.others)
     }
+
+    /// Returns the `servers` to list or, if none qualifies, the `reachable` ones.
+    pub fn select(&self, servers: &[SocketAddr], reachable: Vec<SocketAddr>) -> Vec<SocketAddr> {
+        let mut listed = servers.to_vec();
+        listed.retain(|server| match self.of(*server) {
+            EndpointState::Serving => true,
+            EndpointState::Unknown => reachable.contains(server),
+            EndpointState::NotServing => false,
+        });
+        if listed.is_empty() { reachable } else { listed }
+    }
 }
 
 /// The current addresses of all API servers.
@@ -74,20 +85,8 @@ impl ServerAddresses {
         self.states.send_replace(states);
     }
 
-    /// Returns the `servers` to list or, if none qualifies, the `reachable` ones.
-    pub(crate) fn select(
-        &self,
-        servers: &[SocketAddr],
-        reachable: Vec<SocketAddr>,
-    ) -> Vec<SocketAddr> {
-        let states = self.states.borrow();
-        let mut listed = servers.to_vec();
-        listed.retain(|server| match states.of(*server) {
-            EndpointState::Serving => true,
-            EndpointState::Unknown => reachable.contains(server),
-            EndpointState::NotServing => false,
-        });
-        if listed.is_empty() { reachable } else { listed }
+    pub(crate) fn states(&self) -> EndpointStates {
+        self.states.borrow().clone()
     }
 }
 
@@ -304,11 +303,9 @@ mod tests {
     fn probes_decide_only_where_reports_do_not_and_the_list_is_never_empty() {
         use EndpointState::{NotServing, Serving, Unknown};
         let servers = addrs(&["10.0.0.1:6443", "10.0.0.2:6443", "10.0.0.3:6443"]);
-        let addresses = ServerAddresses::from(servers.clone());
         let select = |states: [EndpointState; 2], others, reachable: &[SocketAddr]| {
             let known = servers.iter().copied().zip(states).collect();
-            addresses.set_states(EndpointStates { known, others });
-            addresses.select(&servers, reachable.to_vec())
+            EndpointStates { known, others }.select(&servers, reachable.to_vec())
         };
         let states = [NotServing, Serving];
         assert_eq!(select(states, Unknown, &servers), servers[1..]);

@@ -53,20 +53,29 @@ pub(crate) struct Growth<'a> {
 impl Growth<'_> {
     /// Turns the verdict on a create into that on an update.
     pub(crate) fn unless_small(&self, verdict: Result<()>) -> Result<()> {
-        self.unless_within_step(GROWTH_STEP_BYTES, verdict)
+        self.unless_within_step(verdict, |object| {
+            estimate::of_value(object) / GROWTH_STEP_BYTES
+        })
     }
 
-    /// Like [`Self::unless_small`], for a verdict that says that no memory is left.
+    /// Like [`Self::unless_small`], for a verdict that says that no memory is left. A new field manager
+    /// does not count, because its update may be the one that scales a workload down.
     pub(crate) fn unless_tiny(&self, verdict: Result<()>) -> Result<()> {
         let step = match (&*self.resource_type.group, &*self.resource_type.kind) {
             ("coordination.k8s.io", "Lease") => LEASE_GROWTH_STEP_BYTES,
             _ => LAST_GROWTH_STEP_BYTES,
         };
-        self.unless_within_step(step, verdict)
+        self.unless_within_step(verdict, |object| {
+            let managers = estimate::of_value(&object["metadata"]["managedFields"]);
+            estimate::of_value(object).saturating_sub(managers) / step
+        })
     }
 
-    fn unless_within_step(&self, step: usize, verdict: Result<()>) -> Result<()> {
-        let steps = |object| estimate::of_value(object) / step;
+    fn unless_within_step(
+        &self,
+        verdict: Result<()>,
+        steps: impl Fn(&Value) -> usize,
+    ) -> Result<()> {
         verdict.or_else(|error| match steps(self.new) > steps(self.old) {
             true => Err(error),
             false => Ok(()),

@@ -304,6 +304,7 @@ async fn serve(
         let _ = tokio::time::timeout(TASK_SHUTDOWN_TIMEOUT, controllers).await;
     }
     let _ = tokio::time::timeout(TASK_SHUTDOWN_TIMEOUT, reflectors).await;
+    monitor.wait_for_address_release().await;
     api.shutdown().await;
     monitor.shut_down_with(store).await;
     outcome

@@ -33,7 +33,7 @@ pub const POLICY_KEY: &str = "/kontiki/policy";
 /// Key of the step that the CA rotation should reach.
 pub(super) const ROTATION_GOAL_KEY: &str = "/kontiki/rotation";
 /// Followed by a member ID. Each value is a [`ServerRecord`].
-pub const SERVERS_PREFIX: &str = "/kontiki/servers/";
+pub(crate) const SERVERS_PREFIX: &str = "/kontiki/servers/";
 /// Followed by `ROLE/NAME`. Each value is an [`IdentityRecord`].
 pub(super) const IDENTITIES_PREFIX: &str = "/kontiki/holders/";
 /// The part of [`IDENTITIES_PREFIX`] that holds nodes.
@@ -133,7 +133,7 @@ pub async fn enrolled_nodes(store: &Arc<Service>) -> Result<Option<BTreeSet<Stri
     ))
 }
 
-pub fn server_key(member: MemberId) -> String {
+pub(crate) fn server_key(member: MemberId) -> String {
     format!("{SERVERS_PREFIX}{:016x}", member.get())
 }
 

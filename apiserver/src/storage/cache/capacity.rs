@@ -1,7 +1,7 @@
 //! [`Capacity`]: which resources the cache has memory for, and which writes would exceed it.
 //!
 //! Memory is reserved for every stored object, whether or not anybody has asked for it. All servers
-//! therefore come to the same result, and can take over each other's clients.
+//! therefore come to nearly the same result, and can take over each other's clients.
 //!
 //! Writes are refused before the cache is full. A resource is *oversized* only if the objects came
 //! in another way, as with a restore onto smaller servers. It is then read from the store.
@@ -28,7 +28,7 @@ const RESERVE_DIVISOR: usize = 16;
 /// A large oversized resource is not loaded until it has stopped shrinking for this long, because
 /// the deletions need the memory.
 const SHRINKING_PERIOD: Duration = Duration::from_secs(10);
-/// Ordinary updates change the size of a resource by less than this between two plans.
+/// Ordinary updates change the size of a resource by less than this.
 const MIN_SHRINKAGE_BYTES: usize = 256 << 10;
 
 const REMEDY: &str = "delete objects, or give the servers more memory (--memory, or their cgroup's \
@@ -79,19 +79,19 @@ struct Resource {
     bytes: usize,
     held: Option<Held>,
     is_oversized: bool,
-    /// When it last shrank by [`MIN_SHRINKAGE_BYTES`] while it was oversized.
-    shrunk_at: Option<MonoTime>,
+    /// Its smallest size in the census since it became oversized, and when it shrank to that.
+    smallest: Option<(usize, Option<MonoTime>)>,
 }
 
 impl Resource {
     /// Takes over from the last plan, and returns whether objects are being deleted in bulk.
     fn is_shrinking(&mut self, previous: &Self, now: MonoTime) -> bool {
-        let recent = previous
-            .shrunk_at
-            .filter(|at| now.since(*at) < SHRINKING_PERIOD);
-        let deleted = previous.stored_bytes.saturating_sub(self.stored_bytes);
-        self.shrunk_at = (deleted >= MIN_SHRINKAGE_BYTES).then_some(now).or(recent);
-        self.shrunk_at.is_some()
+        let (mut bytes, mut shrunk_at) = previous.smallest.unwrap_or((previous.stored_bytes, None));
+        if self.stored_bytes + MIN_SHRINKAGE_BYTES <= bytes {
+            (bytes, shrunk_at) = (self.stored_bytes, Some(now));
+        }
+        self.smallest = Some((bytes, shrunk_at));
+        shrunk_at.is_some_and(|at| now.since(at) < SHRINKING_PERIOD)
     }
 }
 
@@ -309,7 +309,6 @@ impl Capacity {
     }
 
     pub(super) fn problem(&self) -> Option<Problem> {
-        let limit = self.limits?.write_bytes;
         let (prefix, largest) = self
             .counted()
             .max_by_key(|(_, r)| (r.is_oversized, r.bytes))?;
@@ -321,9 +320,8 @@ impl Capacity {
             )
         } else if self.is_scarce() {
             format!(
-                "has over three quarters of its {} MiB for objects in use, mostly by {name}: it \
-                 rejects creates in namespaces that have more than their share",
-                limit >> 20
+                "has over three quarters of its memory for objects in use, mostly by {name}: it \
+                 rejects creates in namespaces that have more than their share"
             )
         } else {
             return None;

@@ -23,12 +23,17 @@ const CANNOT_REACH_DELAY: Duration = Duration::from_secs(3);
 /// Servers reload a shared configuration file up to a second apart.
 const SETTINGS_DELAY: Duration = Duration::from_secs(3);
 
+/// The subject of a problem that makes a server unfit only for as long as its leader leads.
+pub(super) const LINK_TO_LEADER: &str = "leader";
+
 /// A member with a recent report.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub(super) id: MemberId,
     pub(super) name: String,
     pub(super) is_voter: bool,
+    /// The leader that it follows.
+    pub(super) leader: Option<MemberId>,
     /// Whether it can connect to a majority of the voters, as a leader must. Set by [`assess`].
     pub(super) reaches_quorum: bool,
     /// Its wall clock minus the local monotonic clock. Only differences between members matter.
@@ -219,7 +224,7 @@ impl<'a> Reachability<'a> {
             ),
             Port::Peer => Problem::new(
                 Cause::Unreachable,
-                format!("accepts no new connections on its peer port: {error}"),
+                format!("does not answer on its peer port: {error}"),
                 "check its firewall and its log",
             ),
         };
@@ -227,7 +232,8 @@ impl<'a> Reachability<'a> {
     }
 
     /// Reports the members that `member` cannot reach, unless they are blamed for that. It is unfit
-    /// only if it reaches nobody, and that is more than one broken link.
+    /// only if it reaches nobody, and that is more than one broken link, or if it cannot pass writes
+    /// to the leader.
     fn outbound_problem(&self, member: &'a Member) -> Option<pb::Problem> {
         let results: Vec<(&Member, &str)> = self.results_from(member).collect();
         let failures: Vec<&(&Member, &str)> = results
@@ -239,7 +245,13 @@ impl<'a> Reachability<'a> {
         // Two servers have only each other's API to probe, but their witness can tell them apart.
         let is_confirmed =
             failures.len() > 1 || (results.len() == 1 && !self.observers_of(first).0.is_empty());
-        let impact = if is_confirmed && self.reaches_another(member, member) == Some(false) {
+        // Mutant M137: a server is blamed for a single broken link.
+        let is_isolated = mutant!("M137", is_confirmed, true)
+            && self.reaches_another(member, member) == Some(false);
+        // Mutant M139: a server that cannot send writes to the leader keeps its clients.
+        let misses_leader = mutant!("M139", matches!(self.port, Port::Peer), false)
+            && failures.iter().any(|(m, _)| member.leader == Some(m.id));
+        let impact = if is_isolated || misses_leader {
             Impact::Failed
         } else {
             Impact::None
@@ -251,12 +263,20 @@ impl<'a> Reachability<'a> {
         let problem = Problem::new(
             Cause::CannotReachPeers,
             format!(
-                "cannot connect to the {port} of {}: {error}",
+                "gets no answer from the {port} of {}: {error}",
                 names.join(", ")
             ),
-            "check the firewalls and routes between these machines",
+            "check the firewalls, routes and MTU between these machines",
         );
-        Some(about(port, affecting(problem, impact, CANNOT_REACH_DELAY)))
+        let subject = if misses_leader && !is_isolated {
+            LINK_TO_LEADER
+        } else {
+            port
+        };
+        Some(about(
+            subject,
+            affecting(problem, impact, CANNOT_REACH_DELAY),
+        ))
     }
 }
 

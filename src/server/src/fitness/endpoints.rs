@@ -9,6 +9,7 @@ use std::time::Duration;
 use kontiki_apiserver::{EndpointState, EndpointStates};
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
+use kontiki_base::mutant;
 use kontiki_base::problem::Cause;
 use kontiki_store::raft::RaftStatus;
 
@@ -60,7 +61,8 @@ impl EndpointSelector {
             hears_quorum && members.len() < raft.members.len() && known.len() == servers.len();
         EndpointStates {
             known: known.into_iter().collect(),
-            others: if are_others_silent {
+            // Mutant M136: a silent server stays in the Service while it accepts connections.
+            others: if mutant!("M136", are_others_silent, false) {
                 EndpointState::NotServing
             } else {
                 EndpointState::Unknown

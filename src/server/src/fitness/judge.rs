@@ -12,11 +12,12 @@ use kontiki_apiserver::EndpointStates;
 use kontiki_base::backoff::Backoff;
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
+use kontiki_base::mutant;
 use kontiki_base::problem::Cause;
 use kontiki_cluster::config::settings;
 use kontiki_proto::store::{Impact, Problem};
 
-use super::assess::Member;
+use super::assess::{LINK_TO_LEADER, Member};
 use super::problem::{self, Class};
 
 /// The time between a server's transfers. It doubles while they keep coming.
@@ -34,6 +35,8 @@ pub struct Verdict {
     pub(crate) has_wrong_clock: bool,
     /// The voters that are fitter to lead than this server, and why.
     pub(super) successors: Option<(Vec<MemberId>, Problem)>,
+    /// The members with a recent report, without the witnesses.
+    pub(crate) servers: BTreeSet<MemberId>,
     /// The servers that step aside.
     pub(crate) unfit: BTreeSet<MemberId>,
     /// Which addresses belong in the `kubernetes` Service, if this server is the leader.
@@ -82,7 +85,17 @@ fn compare<'a>(
     least: Impact,
 ) -> Option<Vec<&'a Problem>> {
     let own = not_shared(counted.iter().copied(), other);
-    let others = score(&not_shared(&other.report.problems, member), least);
+    let mut others = not_shared(&other.report.problems, member);
+    let lacks_leader = own.iter().any(|p| p.cause == Cause::NoLeader);
+    others.retain(|p| {
+        // A server that only misses its leader can still replace that leader.
+        let is_link_to_member = p.subject == LINK_TO_LEADER && other.leader == Some(member.id);
+        // A server that has a leader takes writes, whichever other servers it misses.
+        let is_harmless = p.cause == Cause::CannotReachPeers && p.subject != LINK_TO_LEADER;
+        // Mutant M143: a server without a leader keeps its clients if the others miss a peer.
+        !(is_link_to_member || mutant!("M143", lacks_leader && is_harmless, false))
+    });
+    let others = score(&others, least);
     let is_usable = !other.report.is_witness && other.id != member.id && others[0] == 0;
     (is_usable && others < score(&own, least)).then_some(own)
 }
@@ -244,6 +257,11 @@ impl TransferCooldown {
     pub(super) fn has_expired(&self, now: MonoTime) -> bool {
         self.last_transfer
             .is_none_or(|(at, cooldown)| now.since(at) >= cooldown)
+    }
+
+    /// Returns whether transfers keep coming, as when two servers each take the other for fitter.
+    pub(super) fn is_repeating(&self, now: MonoTime) -> bool {
+        self.repeats > 0 && !self.has_expired(now)
     }
 
     pub(super) fn record_transfer(&mut self, now: MonoTime) {

@@ -217,7 +217,8 @@ pub(super) fn webhook_problems(
     affects_requests: bool,
 ) -> Vec<pb::Problem> {
     let with = |impact, delay| about(name, affecting(problem.clone(), impact, delay));
-    if affects_requests {
+    // Mutant M141: a server steps aside for a webhook that no request needs.
+    if kontiki_base::mutant!("M141", affects_requests, true) {
         vec![with(Impact::Degraded, WEBHOOK_DELAY)]
     } else {
         vec![

@@ -20,6 +20,7 @@
 //! - `monitor`: the thread that runs all of the above.
 //! - `local`: collects what the rest of the server knows about itself.
 //! - `simulated`: the monitor for simulations.
+//! - `witness_transfer`: makes a witness pass leadership on.
 //! - `write_guard`: rejects the writes of a server whose encryption keys do not match.
 
 mod assess;
@@ -38,6 +39,7 @@ mod slow_disks;
 #[cfg(test)]
 mod tests;
 mod watchdog;
+pub(crate) mod witness_transfer;
 pub(crate) mod write_guard;
 
 pub use judge::Verdict;

@@ -13,6 +13,7 @@ use futures::StreamExt as _;
 use futures::future::{OptionFuture, join_all};
 use futures::stream::FuturesUnordered;
 use kontiki_base::ids::MemberId;
+use kontiki_base::mutant;
 use kontiki_base::net::NetError;
 use kontiki_base::problem::{Cause, Problem};
 use kontiki_client::ApiConfig;
@@ -40,6 +41,8 @@ const JUDGE_INTERVAL: Duration = Duration::from_millis(250);
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a starting server waits for its store to load the membership. A new member has none.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_millis(200);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Longer than a failover of the floating address, and than the start of a cluster.
 const FLOATING_ADDRESS_DELAY: Duration = Duration::from_secs(8);
@@ -155,6 +158,21 @@ impl Monitor {
         }
     }
 
+    /// Waits until a stopping server has handed the floating address over, if it has it.
+    pub(crate) async fn wait_for_address_release(&self) {
+        let released = async {
+            let mut had_claim = self.address_lease.report().claims;
+            // The last pause lets the withdrawal reach the other members.
+            while had_claim {
+                had_claim = self.address_lease.report().claims;
+                sleep(RELEASE_POLL_INTERVAL).await;
+            }
+        };
+        if timeout(RELEASE_TIMEOUT, released).await.is_err() {
+            tracing::warn!("cannot hand the floating address over; it moves when it has expired");
+        }
+    }
+
     /// Stops the thread, and then the store, whose files the thread would keep open.
     pub(crate) async fn shut_down_with(&self, store: StoreHandle) {
         self.is_stopped.send_replace(true);
@@ -254,6 +272,8 @@ impl Thread {
             let mut verdict = judge.judge(now, raft.id, &members);
             let responding = self.responding.borrow().clone();
             verdict.endpoints = endpoints.select(now, &raft, &members, &responding, &verdict.unfit);
+            let servers = members.iter().filter(|member| !member.report.is_witness);
+            verdict.servers = servers.map(|member| member.id).collect();
             let witnesses = members.iter().filter(|member| member.report.is_witness);
             let cannot_lead = witnesses.map(|member| member.id);
             let cannot_lead = cannot_lead.chain(verdict.unfit.iter().copied());
@@ -374,11 +394,26 @@ impl Thread {
         }
     }
 
+    /// If the response has a new claim on the floating address, sends the grant at once. The claimant
+    /// may be unable to call this member, and the next exchange would be too late for it.
+    async fn exchange_with(&self, peer: MemberId) -> Result<(), NetError> {
+        let exchange = || self.store.membership.exchange_vitals(peer);
+        let granted = || self.address_lease.report().grant;
+        let sent = granted();
+        exchange().await?;
+        let is_new = granted().is_some_and(|it| it.member_id == peer.get() && Some(it) != sent);
+        // Mutant M138: a holder that cannot call a majority keeps losing the floating address.
+        if mutant!("M138", is_new, false) {
+            exchange().await?;
+        }
+        Ok(())
+    }
+
     async fn exchange_with_all(&self) {
         let raft = self.store.raft_status();
         let peers = raft.members.iter().filter(|member| member.id != raft.id);
         let exchanges = peers.map(async |peer| {
-            let result = self.store.membership.exchange_vitals(peer.id).await;
+            let result = self.exchange_with(peer.id).await;
             self.responding.send_modify(|ids| {
                 ids.retain(|id| *id != peer.id && raft.members.iter().any(|m| m.id == *id));
                 ids.extend(result.is_ok().then_some(peer.id));
@@ -407,7 +442,8 @@ impl Thread {
                 continue;
             };
             was_unfit_follower &= successors.is_some();
-            let may_transfer = was_unfit_follower || cooldown.has_expired(now);
+            let is_exempt = was_unfit_follower && !cooldown.is_repeating(now);
+            let may_transfer = is_exempt || cooldown.has_expired(now);
             let Some((successors, problem)) = successors.filter(|_| may_transfer) else {
                 continue;
             };

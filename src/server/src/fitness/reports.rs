@@ -123,6 +123,7 @@ impl Reports {
                 id: member.id,
                 name: member.name.clone(),
                 is_voter: !member.learner,
+                leader: (vitals.leader_id != 0).then(|| MemberId::new(vitals.leader_id)),
                 reaches_quorum: false,
                 clock_offset_ms: vitals.now_ms.saturating_sub(at_ms),
                 report: vitals.fitness.clone()?,

@@ -26,6 +26,8 @@ const MAX_LAG: Duration = Duration::from_secs(4);
 const LAG_DELAY: Duration = Duration::from_secs(1);
 /// Members measure their free space once a second.
 const DISK_FULL_DELAY: Duration = Duration::from_secs(2);
+/// Disks on shared storage hang at the same time, but their fsyncs begin a little apart.
+const HUNG_DISK_DELAY: Duration = Duration::from_secs(1);
 /// A process at its limit frees and takes descriptors all the time, so a failure counts this long.
 const DESCRIPTOR_SHORTAGE_PERIOD: Duration = Duration::from_secs(3);
 
@@ -73,6 +75,10 @@ impl SelfCheck {
         let of_store = self.store.problems().into_iter().map(|problem| {
             if problem.cause == Cause::DiskFull {
                 affecting(problem, Impact::Degraded, DISK_FULL_DELAY)
+            } else if problem.cause == Cause::SlowDisk {
+                // Mutant M142: a server whose disk hangs keeps its clients.
+                let impact = mutant!("M142", Impact::Failed, Impact::None);
+                affecting(problem, impact, HUNG_DISK_DELAY)
             } else {
                 problem::reported(problem)
             }

@@ -1,33 +1,51 @@
 //! The monitor for simulations, which run it as a task instead of a thread.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+use kontiki_apiserver::EndpointStates;
 use kontiki_base::BoxFuture;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_client::ApiConfig;
 use kontiki_store::service::Service;
 use tokio::sync::watch;
 
 use super::judge::Verdict;
-use super::local::{COLLECT_INTERVAL, not_ready};
+use super::local::{COLLECT_INTERVAL, not_ready, webhook_problems};
 use super::monitor::{LocalState, Monitor};
 pub use super::platform::Platform;
+use super::witness_transfer;
 use crate::floating::Interface;
 
-/// The fitness monitor of a simulated server. Its only local problem is that it is not ready.
+/// The fitness monitor of a simulated server or witness.
 pub struct SimulatedMonitor(Monitor);
 
+/// What a simulated server knows about itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LocalHealth {
+    pub is_ready: bool,
+    /// Whether its probes of a webhook fail.
+    pub misses_webhook: bool,
+    /// Whether requests fail without that webhook.
+    pub needs_webhook: bool,
+}
+
 impl SimulatedMonitor {
-    /// Spawns the monitor beside the store, so that it keeps running while the server hangs.
+    /// Spawns the monitor beside the store, so that it keeps running while the server hangs. A witness
+    /// has no `api_endpoint`.
     pub fn start(
         store: &Arc<Service>,
         platform: Arc<dyn Platform>,
         api: ApiConfig,
+        api_endpoint: Option<SocketAddr>,
         interface: Option<Box<dyn Interface>>,
     ) -> Self {
-        let initial = LocalState {
+        let mut initial = LocalState {
             credentials: Some(Arc::new(api)),
             ..LocalState::default()
         };
+        initial.fitness.is_witness = api_endpoint.is_none();
+        initial.fitness.api_endpoint = api_endpoint.map(|it| it.to_string()).unwrap_or_default();
         let address = interface.as_ref().map(|interface| interface.address());
         let (monitor, thread) = Monitor::new(store.clone(), platform, initial, address);
         let store_pulse = thread.store_pulse.clone();
@@ -39,27 +57,40 @@ impl SimulatedMonitor {
     }
 
     /// Returns a task for the part of the server that can hang. It feeds the watchdog, and reports
-    /// the server's readiness and the URL at which its peers probe it.
+    /// the server's health and the URL at which its peers probe it.
     pub fn report(
         self,
         api_url: String,
-        is_ready: impl Fn() -> bool + Send + Sync + 'static,
+        health: impl Fn() -> LocalHealth + Send + Sync + 'static,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let collect = async {
                 loop {
+                    let health = health();
                     self.0.update(|state| {
-                        state.fitness.problems.clear();
-                        if is_ready() {
+                        let problems = &mut state.fitness.problems;
+                        problems.clear();
+                        if health.misses_webhook {
+                            let problem = Problem::new(Cause::Webhook, "misses the webhook", "");
+                            problems.extend(webhook_problems("", problem, health.needs_webhook));
+                        }
+                        if health.is_ready {
                             state.fitness.api_url.clone_from(&api_url);
                         } else {
-                            state.fitness.problems.push(not_ready("is not ready"));
+                            problems.push(not_ready("is not ready"));
                         }
                     });
                     tokio::time::sleep(COLLECT_INTERVAL).await;
                 }
             };
             tokio::join!(biased; collect, self.0.pulse());
+        })
+    }
+
+    /// Returns the task that a witness runs instead of [`Self::report`].
+    pub fn witness(self, store: Arc<Service>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(biased; witness_transfer::run(store, self.verdict()), self.0.pulse());
         })
     }
 
@@ -72,6 +103,11 @@ impl Verdict {
     /// Returns whether this server may keep node sessions.
     pub const fn is_fit(&self) -> bool {
         self.unfit_reason.is_none()
+    }
+
+    /// Returns which addresses belong in the `kubernetes` Service, if this server is the leader.
+    pub const fn endpoints(&self) -> &EndpointStates {
+        &self.endpoints
     }
 
     /// Returns whether this server's controllers may act on its clock.

@@ -38,6 +38,7 @@ impl Cluster {
             id: id(index),
             name: format!("s{index}"),
             is_voter: true,
+            leader: None,
             reaches_quorum: false,
             clock_offset_ms: 0,
             report: pb::Fitness {
@@ -160,6 +161,18 @@ fn server_that_its_peers_cannot_reach_steps_aside_until_it_is_repaired() {
     assert_eq!(successors(&verdict), [1, 2]);
     cluster.members = Cluster::new(3).members;
     assert_eq!(cluster.run(250)[0], Verdict::default());
+}
+
+#[test]
+fn server_that_misses_the_leader_steps_aside_unless_the_leader_is_sick() {
+    let mut cluster = Cluster::new(3);
+    cluster.members[2].report.is_witness = true;
+    cluster.members[1].leader = Some(id(0));
+    cluster.fail_peer_probes(1, &[0]);
+    assert_eq!(unfit(&cluster.settle()), [1]);
+    cluster.add_problem(0, Cause::Clock, Impact::Failed);
+    let verdict = cluster.settle();
+    assert_eq!((unfit(&verdict), successors(&verdict)), (vec![0], vec![1]));
 }
 
 #[test]
