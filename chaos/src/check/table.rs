@@ -548,12 +548,22 @@ pub(super) const RULES: &[(&str, &str)] = &[
     (
         "liveness-progress",
         "if a member has working links to a majority whose disks complete writes, a write succeeds \
-         within 15 s plus 15 times the slowest fsync",
+         within 15 s plus 25 times the slowest fsync",
     ),
     (
         "liveness-needless-election",
         "a leader is replaced only if another would be clearly better, and not at all once that \
-         time has passed",
+         time has passed: twice with servers, four times with a lossy link",
+    ),
+    (
+        "liveness-clients",
+        "within twice that time, a write succeeds through the floating address and through every \
+         endpoint of the `kubernetes` Service, and a witness leads only if no server could",
+    ),
+    (
+        "liveness-needless-move",
+        "a server that reaches the leader and a majority, and whose disk and webhook are no worse \
+         than the others', stays in the Service and keeps the floating address",
     ),
     (
         "upgrade-one-at-a-time",

@@ -211,6 +211,16 @@ catalogue! {
     "M131" "store/src/raft/leadership/slow_leader.rs" "a leader whose quorum cannot commit keeps leading", "Kontiki 0.4.0" => "liveness-progress";
     "M132" "store/src/raft/leadership/check_quorum.rs" "a leader loses its quorum when the followers' disks are slow", "Kontiki 0.4.0" => "liveness-needless-election" | "liveness-progress";
     "M133" "store/src/raft/storage/log_store.rs" "a leader sends no heartbeats while it purges its WAL", "Kontiki 0.4.0" => "liveness-needless-election" | "liveness-progress";
+    "M134" "store/src/raft/leadership/slow_leader.rs" "a leader keeps a quorum that needs a lossy link", "Kontiki 0.4.0" => "liveness-progress";
+    "M135" "src/server/src/fitness/witness_transfer.rs" "a witness keeps leading", "controllers run only on the leader" => "liveness-clients";
+    "M136" "src/server/src/fitness/endpoints.rs" "a silent server stays in the Service while it accepts connections", "Kontiki 0.4.0" => "liveness-clients";
+    "M137" "src/server/src/fitness/assess.rs" "a server is blamed for a single broken link", "Kontiki 0.4.0" => "liveness-needless-move" | "liveness-needless-election";
+    "M138" "src/server/src/fitness/monitor.rs" "a holder that cannot call a majority keeps losing the floating address", "Kontiki 0.4.0" => "liveness-clients" | "liveness-needless-move";
+    "M139" "src/server/src/fitness/assess.rs" "a server that cannot send writes to the leader keeps its clients", "Kontiki 0.4.0" => "liveness-clients";
+    "M140" "store/src/raft/leadership/campaign.rs" "the disk of a voter that refuses the candidate sets the election timeout", "Raft's election restriction" => "liveness-progress";
+    "M141" "src/server/src/fitness/local.rs" "a server steps aside for a webhook that no request needs", "Kontiki 0.4.0" => "liveness-needless-move" | "liveness-needless-election";
+    "M142" "src/server/src/fitness/self_check.rs" "a server whose disk hangs keeps its clients", "Kontiki 0.4.0" => "liveness-clients";
+    "M143" "src/server/src/fitness/judge.rs" "a server without a leader keeps its clients if the others miss a peer", "two servers and a witness" => "liveness-clients";
 }
 
 #[cfg(test)]

@@ -75,7 +75,7 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["nodes", "plan", "regress", "out", "jobs"])]
     pub upgrades: bool,
 
-    /// Search instead for faulty links, disks and members under which the store could take writes
+    /// Search instead for faulty links, disks and members under which a cluster could take writes
     /// and does not, or changes its leader for no gain
     #[arg(
         long,

@@ -2,6 +2,7 @@
 //!
 //! Clients authenticate with bearer tokens, whereas real deployments use client certificates.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,11 @@ const SERVER_TOKEN: &str = "server";
 /// Returns the URL of the API server on a simulated machine.
 pub fn server_url(node: NodeId) -> String {
     format!("http://m{node}:6443")
+}
+
+/// Returns the address that the API server on a simulated machine advertises.
+pub fn server_address(node: NodeId) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, u8::try_from(node + 1).unwrap_or(u8::MAX)], 6443))
 }
 
 pub fn parse_server_url(url: &str) -> Option<NodeId> {

@@ -17,7 +17,7 @@ use kontiki_apiserver::{
 };
 use kontiki_control::cluster_state::Settings;
 use kontiki_server::fitness::Verdict;
-use kontiki_server::fitness::simulated::SimulatedMonitor;
+use kontiki_server::fitness::simulated::{LocalHealth, SimulatedMonitor};
 use kontiki_store::raft::RaftStatus;
 use kontiki_store::simulated::Member;
 use tokio::sync::watch;
@@ -68,7 +68,7 @@ impl ControlPlane {
         oracle: &Arc<Oracle>,
         cloud: Option<Arc<SimCloud>>,
     ) -> Result<Self> {
-        let monitor = start_monitor(member, process, net, knobs, oracle);
+        let monitor = start_monitor(member, process, net, knobs, oracle, false);
         let process = &process.main_runtime();
         let node_id = process.node();
         let env = process.env();
@@ -116,10 +116,7 @@ impl ControlPlane {
             server: name.clone(),
             authorize: Arc::new(authorize),
         })?;
-        let address = SocketAddr::from((
-            [10, 0, 0, u8::try_from(node_id + 1).unwrap_or(u8::MAX)],
-            6443,
-        ));
+        let address = api_client::server_address(node_id);
         let has_experiments = knobs.workloads.contains(Workload::Experiments);
         let mut security = SecurityConfig::default();
         security.enable_experiments = has_experiments;
@@ -154,12 +151,15 @@ impl ControlPlane {
         })
         .context("the API server failed to start")?;
         let api = Arc::new(api);
-        let is_ready = {
+        let health = {
             let api = Arc::clone(&api);
             let caches = caches.clone();
-            move || api.is_ready() && caches.check_ready().is_ok()
+            move || LocalHealth {
+                is_ready: api.is_ready() && caches.check_ready().is_ok(),
+                ..LocalHealth::default()
+            }
         };
-        process.spawn(monitor.report(api_client::server_url(node_id), is_ready));
+        process.spawn(monitor.report(api_client::server_url(node_id), health));
         process.spawn(caches.clone().run(std::future::pending()));
         start_resync_check(member, process, &caches, oracle);
         let controllers = ControllersConfig {
@@ -225,12 +225,14 @@ fn start_resync_check(
     });
 }
 
-fn start_monitor(
+/// Starts the fitness monitor of a server or a witness.
+pub fn start_monitor(
     member: &Member,
     process: &Arc<SimProcess>,
     net: &Arc<Net>,
     knobs: Knobs,
     oracle: &Arc<Oracle>,
+    is_witness: bool,
 ) -> SimulatedMonitor {
     let platform = SimPlatform {
         process: Arc::clone(process),
@@ -238,14 +240,22 @@ fn start_monitor(
         oracle: Arc::clone(oracle),
     };
     let credentials = api_client::config(process, net, knobs.members, 0, None);
-    let interface = knobs.workloads.contains(Workload::Addresses).then(|| {
+    let endpoint = (!is_witness).then(|| api_client::server_address(process.node()));
+    let has_address = !is_witness && knobs.workloads.contains(Workload::Addresses);
+    let interface = has_address.then(|| {
         let interface = SimInterface {
             node: process.node(),
             oracle: Arc::clone(oracle),
         };
         Box::new(interface) as Box<_>
     });
-    SimulatedMonitor::start(member.service(), Arc::new(platform), credentials, interface)
+    SimulatedMonitor::start(
+        member.service(),
+        Arc::new(platform),
+        credentials,
+        endpoint,
+        interface,
+    )
 }
 
 /// Returns a channel that holds the current result of `derive`, and the default value once the store

@@ -33,6 +33,8 @@ pub(crate) struct Machine {
     pub(crate) process: Process,
     /// How long an fsync takes. With `None`, it never completes.
     pub(crate) fsync: Option<Duration>,
+    /// Whether its server cannot connect to the cluster's admission webhook.
+    pub(crate) misses_webhook: bool,
 }
 
 /// What is wrong with the link from one member to another.
@@ -64,6 +66,8 @@ pub(crate) struct Conditions {
     pub(crate) machines: Vec<Machine>,
     /// The faulty links, by sender and receiver.
     pub(crate) links: BTreeMap<(usize, usize), LinkFault>,
+    /// Whether a write fails on a server that misses the webhook.
+    pub(crate) needs_webhook: bool,
 }
 
 impl Conditions {
@@ -71,10 +75,12 @@ impl Conditions {
         let machine = Machine {
             process: Process::Running,
             fsync: Some(Duration::from_millis(1)),
+            misses_webhook: false,
         };
         Self {
             machines: vec![machine; members],
             links: BTreeMap::new(),
+            needs_webhook: true,
         }
     }
 
@@ -91,6 +97,15 @@ impl Conditions {
             }
         }
         conditions
+    }
+
+    /// Draws which servers miss the webhook: usually none, or else some or all.
+    pub(super) fn draw_webhook(&mut self, rng: &mut RngStream) {
+        self.needs_webhook = rng.chance(700_000);
+        let miss_ppm = *rng.pick(&[0, 0, 0, 300_000, 700_000, 1_000_000]);
+        for machine in &mut self.machines {
+            machine.misses_webhook = rng.chance(miss_ppm);
+        }
     }
 
     /// Sets the fault of the links between two members, in both directions.
@@ -169,16 +184,24 @@ impl Conditions {
             None => Some(FaultKind::DiskStall),
             Some(fsync) => (fsync > Duration::from_millis(1)).then_some(FaultKind::DiskSlow),
         });
-        links.chain(processes.chain(disks).map(FaultKind::name))
+        let webhooks = self.machines.iter().filter(|it| it.misses_webhook);
+        let webhooks = webhooks.map(|_| FaultKind::Dependency);
+        links.chain(processes.chain(disks).chain(webhooks).map(FaultKind::name))
     }
 }
 
 impl fmt::Display for Conditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (member, Machine { process, fsync }) in self.machines.iter().enumerate() {
-            match fsync {
-                Some(fsync) => write!(f, "n{member} {process:?}, fsync {fsync:?}; ")?,
-                None => write!(f, "n{member} {process:?}, fsync hangs; ")?,
+        for (member, machine) in self.machines.iter().enumerate() {
+            write!(f, "n{member} {:?}, ", machine.process)?;
+            match (machine.misses_webhook, self.needs_webhook) {
+                (true, true) => write!(f, "no webhook, ")?,
+                (true, false) => write!(f, "no optional webhook, ")?,
+                (false, _) => {}
+            }
+            match machine.fsync {
+                Some(fsync) => write!(f, "fsync {fsync:?}; ")?,
+                None => write!(f, "fsync hangs; ")?,
             }
         }
         write!(f, "faulty links:")?;

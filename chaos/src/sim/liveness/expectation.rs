@@ -8,29 +8,43 @@ use super::conditions::{Conditions, LinkFault, Process};
 /// The time to notice a fault and to find a leader, which can take several elections.
 const RECOVERY_TIME: Duration = Duration::from_secs(15);
 /// The number of fsyncs that those elections and the first write may take in a row.
-const RECOVERY_FSYNCS: u32 = 15;
+const RECOVERY_FSYNCS: u32 = 25;
+
+/// A write through a follower can wait for four fsyncs, and times out after 7 s.
+const TIMEOUT_FSYNC: Duration = Duration::from_secs(2);
 
 /// A leader with a commit time of up to this has no reason to give way.
 const GOOD_COMMIT_TIME: Duration = Duration::from_millis(250);
 
-/// Returns the time that `member` would need for a commit as the leader: the fsync time of its own
-/// disk, or of the slowest member in its best majority. `None` if it has no majority.
+/// Returns the fsync time of a member that runs, and whose disk does not hang.
+fn fsync_time(conditions: &Conditions, member: usize) -> Option<Duration> {
+    let machine = conditions.machines[member];
+    machine
+        .fsync
+        .filter(|_| machine.process == Process::Running)
+}
+
+/// Returns the fsync time of the slowest disk in the best majority that `member` has links to.
+fn majority_time(
+    conditions: &Conditions,
+    member: usize,
+    is_linked: impl Fn(usize) -> bool,
+) -> Option<Duration> {
+    let members = conditions.machines.len();
+    let linked = (0..members).filter(|n| *n == member || is_linked(*n));
+    let mut times = Vec::from_iter(linked.filter_map(|n| fsync_time(conditions, n)));
+    times.sort_unstable();
+    fsync_time(conditions, member).and(times.get(members / 2).copied())
+}
+
+/// Returns the most that `member` would need for a commit as the leader: the fsync time of its own
+/// disk, or of its best majority. `None` if it has no majority.
 fn commit_time(
     conditions: &Conditions,
     member: usize,
     is_linked: impl Fn(usize) -> bool,
 ) -> Option<Duration> {
-    let fsync = |n: usize| {
-        let machine = conditions.machines[n];
-        machine
-            .fsync
-            .filter(|_| machine.process == Process::Running)
-    };
-    let members = conditions.machines.len();
-    let majority = (0..members).filter(|n| *n == member || is_linked(*n));
-    let mut times: Vec<Duration> = majority.filter_map(fsync).collect();
-    times.sort_unstable();
-    Some(fsync(member)?.max(*times.get(members / 2)?))
+    Some(fsync_time(conditions, member)?.max(majority_time(conditions, member, is_linked)?))
 }
 
 /// Returns whether two members can certainly exchange messages of any size.
@@ -79,23 +93,72 @@ pub(super) fn is_erratic(conditions: &Conditions) -> bool {
     faults.any(|fault| *fault == LinkFault::HeavyLoss)
 }
 
-/// Returns whether no other leader would be clearly better than `leader`, at any moment of the change
-/// from `before` to `now`.
-pub(super) fn must_stay(before: &Conditions, now: &Conditions, leader: usize) -> bool {
+/// Returns the time that `member` would need for a commit as the leader, at the worst moment of the
+/// change from `before` to `now`.
+fn lasting_commit_time(before: &Conditions, now: &Conditions, member: usize) -> Option<Duration> {
     let mut worst = now.clone();
     for (machine, earlier) in worst.machines.iter_mut().zip(&before.machines) {
         let fsyncs = machine.fsync.zip(earlier.fsync);
         let was_running = earlier.process == Process::Running;
         machine.fsync = fsyncs.map(|(a, b)| a.max(b)).filter(|_| was_running);
     }
-    let is_linked = |n| link_works(before, leader, n) && link_works(now, leader, n);
-    let Some(own) = commit_time(&worst, leader, is_linked) else {
+    let is_linked = |n| link_works(before, member, n) && link_works(now, member, n);
+    commit_time(&worst, member, is_linked)
+}
+
+/// Returns whether no other leader would be clearly faster than `member`, at any moment of the change
+/// from `before` to `now`.
+pub(super) fn must_stay(before: &Conditions, now: &Conditions, member: usize) -> bool {
+    let Some(own) = lasting_commit_time(before, now, member) else {
         return false;
     };
-    let others = (0..now.machines.len()).filter(|other| *other != leader);
+    let others = (0..now.machines.len()).filter(|other| *other != member);
+    // A majority can commit without the leader's disk.
     let mut other_times =
-        others.filter_map(|other| commit_time(now, other, |n| link_may_work(now, other, n)));
+        others.filter_map(|other| majority_time(now, other, |n| link_may_work(now, other, n)));
     own <= GOOD_COMMIT_TIME || other_times.all(|other| own <= other * 3 / 2)
+}
+
+/// Returns whether writes through `member` can outlast the request timeout, although its disk works.
+pub(super) fn may_time_out(conditions: &Conditions, member: usize) -> bool {
+    fsync_time(conditions, member).is_some_and(|fsync| fsync >= TIMEOUT_FSYNC)
+}
+
+/// Returns whether the webhook fails writes through `server`.
+pub(super) fn fails_admission(conditions: &Conditions, server: usize) -> bool {
+    conditions.needs_webhook && conditions.machines[server].misses_webhook
+}
+
+/// Returns whether no other server would be better for clients than `server`, at any moment of the
+/// change from `before` to `now`, while `leader` leads.
+pub(super) fn is_sound(
+    [before, now]: [&Conditions; 2],
+    witness: Option<usize>,
+    leader: usize,
+    server: usize,
+) -> bool {
+    let is_sound_under = |conditions: &Conditions| {
+        let mut servers = (0..conditions.machines.len()).filter(|n| witness != Some(*n));
+        let all_fail = servers.all(|n| fails_admission(conditions, n));
+        // The leader judges by the members that it hears.
+        let members = conditions.machines.len();
+        let observers = (0..members).filter(|n| {
+            conditions.machines[*n].process == Process::Running
+                && [leader, server]
+                    .iter()
+                    .all(|it| link_works(conditions, *it, *n))
+        });
+        let is_seen = link_works(conditions, leader, server) && observers.count() * 2 > members;
+        is_seen && (all_fail || !fails_admission(conditions, server))
+    };
+    // A server notices a changed policy only with its next probe.
+    let is_policy_known =
+        before.needs_webhook == now.needs_webhook || !before.machines[server].misses_webhook;
+    witness != Some(server)
+        && is_policy_known
+        && must_stay(before, now, server)
+        && is_sound_under(before)
+        && is_sound_under(now)
 }
 
 #[cfg(test)]

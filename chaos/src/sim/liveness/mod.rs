@@ -1,5 +1,5 @@
-//! A search for conditions under which the store could take writes and does not, or changes its
-//! leader for no gain.
+//! A search for conditions under which a cluster could take writes and does not, or moves its leader
+//! or its clients for no gain.
 //!
 //! A run puts real members through a series of drawn conditions, each of which describes every link,
 //! disk and process at once.
@@ -7,7 +7,8 @@
 //! - `conditions`: the conditions as data, and how they are drawn.
 //! - `expectation`: what the conditions alone say must happen. It knows nothing of the store.
 //! - `phase`: holds one set of conditions, and compares what happens with the expectation.
-//! - `testbed`: the members and their writers, to which conditions are applied.
+//! - `testbed`: the members, to which conditions are applied.
+//! - `writers`, `servers`: what runs beside each member.
 //! - `run`: one run from a seed to its verdict.
 //! - [`cli`]: runs many seeds.
 
@@ -16,9 +17,11 @@ mod conditions;
 mod expectation;
 mod phase;
 mod run;
+mod servers;
 mod testbed;
 #[cfg(test)]
 mod tests;
+mod writers;
 
 pub(crate) use conditions::{Conditions, LinkFault, Process, SMALL_PACKET_BYTES};
 pub(crate) use expectation::best_commit_time;

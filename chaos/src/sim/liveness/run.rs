@@ -9,14 +9,16 @@ use anyhow::Result;
 use super::conditions::{CLUSTER_SIZES, Conditions};
 use super::expectation::{can_progress, is_erratic};
 use super::phase;
-use super::testbed::Testbed;
+use super::testbed::{Layout, Testbed};
 use crate::check::Violation;
 use crate::sim::run::on_sim_thread;
 use crate::sim::runtime::rng::RngStream;
 use crate::sim::runtime::trace::Trace;
+use crate::sim::schedule::workload::Workload;
 use crate::sim::schedule::{Knobs, random_knobs};
 use crate::sim::seed_runs::SeedOutcome;
 
+const LAYOUTS: [Layout; 3] = [Layout::Stores, Layout::Servers, Layout::ServersAndWitness];
 /// The number of conditions that a run draws.
 const DRAWS: usize = 4;
 /// The probability that conditions change again before the cluster can settle, in parts per million.
@@ -35,6 +37,7 @@ pub struct Measurements {
 pub(super) fn simulate<T: Send + 'static>(
     seed: u64,
     members: u8,
+    layout: Layout,
     scenario: impl AsyncFnOnce(&mut Testbed) -> Result<T, Box<Violation>> + Send + 'static,
 ) -> Result<(SeedOutcome, Option<T>)> {
     let simulation = async move |scratch| {
@@ -42,11 +45,11 @@ pub(super) fn simulate<T: Send + 'static>(
         let knobs = Knobs {
             members,
             busy_us: 0,
+            workloads: vec![Workload::Addresses].into(),
             ..random_knobs(&mut rng)
         };
         let trace = Arc::new(Trace::new(false));
-        let has_witness = rng.chance(300_000);
-        let mut testbed = Testbed::start(seed, knobs, has_witness, Arc::clone(&trace), scratch);
+        let mut testbed = Testbed::start(seed, knobs, layout, Arc::clone(&trace), scratch);
         let healthy = Conditions::healthy(members.into());
         let result = match phase::settle(&mut testbed, healthy, false).await {
             Ok(_) => scenario(&mut testbed).await,
@@ -88,12 +91,16 @@ pub(crate) fn draw_with_progress(seed: u64) -> Conditions {
 pub fn run(seed: u64) -> Result<(SeedOutcome, Measurements)> {
     let mut rng = RngStream::new(seed, "liveness-conditions", 0);
     let members = *rng.pick(&CLUSTER_SIZES);
-    let (mut outcome, value) = simulate(seed, members, async move |testbed| {
+    let layout = *rng.pick(&LAYOUTS);
+    let (mut outcome, value) = simulate(seed, members, layout, async move |testbed| {
         let mut faults = BTreeMap::new();
         let mut measured = Measurements::default();
         let mut is_settled = true;
         for _ in 0..DRAWS {
-            let conditions = Conditions::draw(&mut rng, members.into(), testbed.leader.0);
+            let mut conditions = Conditions::draw(&mut rng, members.into(), testbed.leader.0);
+            if layout != Layout::Stores {
+                conditions.draw_webhook(&mut rng);
+            }
             for kind in conditions.faults() {
                 *faults.entry(kind).or_default() += 1;
             }

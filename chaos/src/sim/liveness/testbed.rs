@@ -1,88 +1,88 @@
-//! Simulated store members, each with a client that keeps writing through it.
+//! Simulated members, with their writers and perhaps their servers, to which conditions are applied.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use kontiki_base::ids::MemberId;
-use kontiki_base::kv::{Kv, Op, PutReq, Txn};
 use kontiki_experiment::fault::{Port, Unsynced};
-use kontiki_proto::store::Vitals;
-use kontiki_store::raft::{Timings, VitalsHandler};
-use parking_lot::Mutex;
-use tokio::time::Instant;
+use kontiki_store::raft::Timings;
+use tokio::sync::watch;
 
 use super::conditions::{Conditions, LinkFault, Process, SMALL_PACKET_BYTES};
+use super::servers::Servers;
+use super::writers::Writers;
 use crate::sim::cluster::SimCluster;
 use crate::sim::run::observe_members;
 use crate::sim::runtime::trace::{SIMULATOR, Trace, TraceEvent};
 use crate::sim::schedule::Knobs;
 
-static VALUE: [u8; 2_000] = [b'v'; 2_000];
-const WRITE_INTERVAL: Duration = Duration::from_millis(300);
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(50);
 const HUNG_FSYNC: Duration = Duration::from_hours(24);
 
-/// Tells a member which member is the witness.
-struct Witness(MemberId);
+/// What the machines run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// `kontiki store`.
+    Stores,
+    Servers,
+    /// The first machine runs the witness.
+    ServersAndWitness,
+}
 
-impl VitalsHandler for Witness {
-    fn local(&self) -> Option<Vitals> {
-        None
-    }
-
-    fn receive(&self, _: Vitals) {}
-
-    fn can_lead(&self, member: MemberId) -> bool {
-        member != self.0
-    }
-
-    fn is_witness(&self, member: MemberId) -> bool {
-        member == self.0
-    }
+/// Where the API's clients are sent.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Routing {
+    /// The endpoints of the `kubernetes` Service.
+    pub(super) endpoints: Vec<usize>,
+    /// The holder of the floating address.
+    pub(super) holder: Option<usize>,
 }
 
 pub(super) struct Testbed {
     pub(super) cluster: SimCluster,
-    pub(super) conditions: Conditions,
+    conditions: watch::Sender<Conditions>,
     /// The leader of the latest term that has had one, and that term.
     pub(super) leader: (usize, u64),
     /// The latest term of any running member.
     pub(super) latest_term: u64,
-    /// When the last write was acknowledged.
-    last_write: Arc<Mutex<Instant>>,
-    has_witness: bool,
-    /// The members whose current process has a writer.
-    writers: BTreeSet<usize>,
+    pub(super) writers: Writers,
+    pub(super) servers: Option<Servers>,
+    pub(super) routing: Routing,
+    /// The members whose current process has its writer and its server.
+    started: BTreeSet<usize>,
 }
 
 impl Testbed {
-    /// Starts a healthy cluster. With `has_witness`, the first member is a witness.
+    /// Starts a healthy cluster.
     pub(super) fn start(
         seed: u64,
         knobs: Knobs,
-        has_witness: bool,
+        layout: Layout,
         trace: Arc<Trace>,
         scratch: PathBuf,
     ) -> Self {
         let (mut cluster, _triggers) = SimCluster::new(seed, knobs, trace, scratch);
         cluster.request_timeout = Timings::default().request;
-        (0..cluster.hosts.len()).for_each(|n| cluster.start_member(n));
+        let members = cluster.hosts.len();
+        (0..members).for_each(|n| cluster.start_member(n));
+        let conditions = watch::Sender::new(Conditions::healthy(members));
+        let witness = (layout == Layout::ServersAndWitness).then_some(0);
+        let servers = Servers::new(witness, conditions.subscribe());
         Self {
-            conditions: Conditions::healthy(cluster.hosts.len()),
+            conditions,
             cluster,
             leader: (0, 0),
             latest_term: 0,
-            last_write: Arc::new(Mutex::new(Instant::now())),
-            has_witness,
-            writers: BTreeSet::new(),
+            writers: Writers::new(members),
+            servers: (layout != Layout::Stores).then_some(servers),
+            routing: Routing::default(),
+            started: BTreeSet::new(),
         }
     }
 
-    pub(super) fn last_write(&self) -> Instant {
-        *self.last_write.lock()
+    pub(super) fn witness(&self) -> Option<usize> {
+        self.servers.as_ref()?.witness
     }
 
     pub(super) fn note(&self, line: std::fmt::Arguments<'_>) {
@@ -99,7 +99,7 @@ impl Testbed {
                 let has_power = machine.process == Process::Killed;
                 let power_loss = (!has_power).then_some(Unsynced::Torn);
                 self.cluster.kill_members(&[n], power_loss).await;
-                self.writers.remove(&n);
+                self.started.remove(&n);
             } else {
                 self.cluster.start_member(n);
             }
@@ -111,7 +111,7 @@ impl Testbed {
             let disk = self.cluster.disk(n);
             disk.set_latency(machine.fsync.unwrap_or(HUNG_FSYNC));
         }
-        std::mem::replace(&mut self.conditions, conditions)
+        self.conditions.send_replace(conditions)
     }
 
     fn apply_links(&self, conditions: &Conditions) {
@@ -126,8 +126,10 @@ impl Testbed {
             net.set_mtu(from, to, is_narrow.then_some(SMALL_PACKET_BYTES));
             let loss_ppm = fault.map_or(0, LinkFault::loss_percent) * 10_000;
             net.set_loss(from, to, loss_ppm, 0);
-            if fault == Some(LinkFault::Blocked) {
-                blocked.insert((from, to, Port::Peer));
+            // TCP opens no connection against a cut. Stores alone get such requests all the same.
+            let is_unanswered = conditions.links.get(&(b, a)) == Some(&LinkFault::Cut);
+            if fault == Some(LinkFault::Blocked) || (is_unanswered && self.servers.is_some()) {
+                blocked.extend([(from, to, Port::Peer), (from, to, Port::Api)]);
             }
         }
         net.set_blocked(blocked);
@@ -143,13 +145,12 @@ impl Testbed {
                 continue;
             };
             if let Some(process) = self.cluster.process(n)
-                && self.writers.insert(n)
+                && self.started.insert(n)
             {
-                process.spawn(write_forever(member.kv(), Arc::clone(&self.last_write)));
-            }
-            if let (true, Some(witness)) = (self.has_witness, self.cluster.hosts[0].member_id()) {
-                let membership = &member.service().membership;
-                membership.set_vitals_handler(Arc::new(Witness(witness)));
+                process.spawn(self.writers.clone().write_forever(n, member.kv()));
+                if let Some(servers) = &self.servers {
+                    servers.start(&self.cluster, n);
+                }
             }
             let probe = member.probe();
             let vote_term = probe.wal.vote.map_or(0, |vote| vote.term.get());
@@ -158,6 +159,14 @@ impl Testbed {
                 self.leader = (n, probe.term.get());
                 self.note(format_args!("n{n} leads in term {}", probe.term));
             }
+        }
+        let routing = Routing {
+            endpoints: self.servers.iter().flat_map(Servers::endpoints).collect(),
+            holder: self.cluster.oracle.address_holder(),
+        };
+        if routing != self.routing {
+            self.note(format_args!("{routing:?}"));
+            self.routing = routing;
         }
     }
 
@@ -169,23 +178,5 @@ impl Testbed {
             Some(format!("n{n} is in term {term} at {:?}", wal.last))
         });
         Vec::from_iter(members).join(", ")
-    }
-}
-
-async fn write_forever(kv: Arc<dyn Kv>, last_write: Arc<Mutex<Instant>>) {
-    let put = Op::Put(PutReq {
-        key: Bytes::from_static(b"key"),
-        value: Bytes::from_static(&VALUE),
-        ..PutReq::default()
-    });
-    let txn = Txn {
-        success: vec![put],
-        ..Txn::default()
-    };
-    loop {
-        if kv.txn(txn.clone(), None).await.is_ok() {
-            *last_write.lock() = Instant::now();
-        }
-        tokio::time::sleep(WRITE_INTERVAL).await;
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::conditions::{Conditions, LinkFault, Process};
 use super::phase::{hold, settle};
 use super::run::{run, simulate};
-use super::testbed::Testbed;
+use super::testbed::{Layout, Testbed};
 use crate::check::Violation;
 
 type Settled = Result<Duration, Box<Violation>>;
@@ -15,7 +15,15 @@ fn outage(
     members: u8,
     scenario: impl AsyncFnOnce(&mut Testbed) -> Settled + Send + 'static,
 ) -> Duration {
-    let (outcome, outage) = simulate(1, members, scenario).unwrap();
+    outage_in(Layout::Stores, members, scenario)
+}
+
+fn outage_in(
+    layout: Layout,
+    members: u8,
+    scenario: impl AsyncFnOnce(&mut Testbed) -> Settled + Send + 'static,
+) -> Duration {
+    let (outcome, outage) = simulate(1, members, layout, scenario).unwrap();
     assert_eq!(outcome.violation, None, "{}", outcome.trace.join("\n"));
     outage.unwrap()
 }
@@ -66,6 +74,23 @@ fn slow_disks_elect_a_leader_in_one_term() {
             Ok(outage)
         });
     }
+}
+
+#[test]
+fn candidates_that_need_a_slow_voter_do_not_outrun_it() {
+    outage(7, async |testbed| {
+        let [leader, _, slow_ahead, slow, rest @ ..] = roles::<7>(testbed);
+        let mut lagging = Conditions::healthy(7);
+        for member in rest.into_iter().chain([slow]) {
+            lagging.set_link(leader, member, LinkFault::Cut);
+        }
+        let mut conditions = with_slow_disks(7, &[slow_ahead, slow], 2_000);
+        conditions.machines[leader].process = Process::PoweredOff;
+        hold(testbed, lagging, Duration::from_millis(400)).await;
+        let outage = settle(testbed, conditions, false).await?;
+        assert!(outage < Duration::from_secs(10), "{outage:?}");
+        Ok(outage)
+    });
 }
 
 #[test]
@@ -132,6 +157,12 @@ fn only_member_with_links_leads_although_its_log_is_behind() {
 }
 
 #[test]
+fn snapshot_from_a_frozen_leader_does_not_hold_up_the_next() {
+    let (outcome, _) = run(373).unwrap();
+    assert_eq!(outcome.violation, None);
+}
+
+#[test]
 fn leader_that_can_send_only_small_packets_gives_way() {
     outage(3, async |testbed| {
         let [leader, first, second] = roles(testbed);
@@ -139,6 +170,61 @@ fn leader_that_can_send_only_small_packets_gives_way() {
         conditions.set_link(leader, first, LinkFault::SmallPackets);
         conditions.set_link(leader, second, LinkFault::SmallPackets);
         settle(testbed, conditions, true).await
+    });
+}
+
+#[test]
+fn leader_whose_quorum_needs_a_lossy_link_gives_way() {
+    outage(3, async |testbed| {
+        let [leader, first, second] = roles(testbed);
+        let mut conditions = Conditions::healthy(3);
+        conditions.set_link(leader, first, LinkFault::Cut);
+        conditions
+            .links
+            .insert((leader, second), LinkFault::HeavyLoss);
+        let outage = settle(testbed, conditions, true).await?;
+        assert_ne!(testbed.leader.0, leader);
+        Ok(outage)
+    });
+}
+
+#[test]
+fn server_that_cannot_send_large_packets_to_the_leader_gets_no_clients() {
+    outage_in(Layout::Servers, 3, async |testbed| {
+        let [leader, follower, _] = roles(testbed);
+        let mut conditions = Conditions::healthy(3);
+        conditions
+            .links
+            .insert((follower, leader), LinkFault::SmallPackets);
+        settle(testbed, conditions, true).await
+    });
+}
+
+#[test]
+fn server_whose_disk_hangs_gets_no_clients() {
+    outage_in(Layout::Servers, 3, async |testbed| {
+        let [_, follower, _] = roles(testbed);
+        let mut conditions = Conditions::healthy(3);
+        conditions.machines[follower].fsync = None;
+        settle(testbed, conditions, true).await
+    });
+}
+
+#[test]
+fn holder_that_can_only_be_called_keeps_the_floating_address() {
+    outage_in(Layout::Servers, 3, async |testbed| {
+        let holder = testbed.routing.holder.unwrap();
+        let mut others = (0..3).filter(|n| *n != holder);
+        let mut conditions = Conditions::healthy(3);
+        conditions.machines[others.next().unwrap()].process = Process::Killed;
+        conditions
+            .links
+            .insert((holder, others.next().unwrap()), LinkFault::Blocked);
+        hold(testbed, conditions, Duration::from_secs(15)).await;
+        let owners = testbed.cluster.oracle.owners();
+        assert!(owners.len() <= 2, "{owners:?}");
+        assert!(testbed.routing.holder.is_some(), "{owners:?}");
+        Ok(Duration::ZERO)
     });
 }
 

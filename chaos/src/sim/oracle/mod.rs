@@ -218,6 +218,13 @@ impl Oracle {
         }
     }
 
+    /// Returns the machine that has the floating address now.
+    pub fn address_holder(&self) -> Option<usize> {
+        let now = self.trace.now();
+        let owners = &self.lock().owners;
+        owners.iter().rfind(|o| o.until > now).map(|o| o.member)
+    }
+
     /// Returns which machine had the floating address when.
     pub fn owners(&self) -> Vec<OwnerRecord> {
         self.lock().owners.clone()

@@ -244,7 +244,7 @@ impl Channel {
             .deliver(
                 from,
                 to,
-                split.ready_bytes(),
+                split.ready_bytes() + head.uri.query().map_or(0, str::len),
                 timeout.min(DEAD_CONNECTION_TIMEOUT),
             )
             .await

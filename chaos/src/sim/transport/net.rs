@@ -98,6 +98,10 @@ pub enum DeliveryError {
 /// The bytes that a message needs in addition to its body: addresses, headers and acknowledgements.
 const OVERHEAD_BYTES: usize = 100;
 
+/// A message waits for the slowest of its packets. Those beyond the first window are left out.
+const PACKET_BYTES: usize = 1_400;
+const WINDOW_PACKETS: usize = 10;
+
 /// The delay bounds of a link without faults.
 const DEFAULT_DELAY: (Duration, Duration) =
     (Duration::from_micros(200), Duration::from_micros(1_800));
@@ -128,15 +132,27 @@ impl Link {
         }
     }
 
+    /// Returns the time that the next packet loses to retransmissions.
+    fn retransmission_time(&mut self) -> Duration {
+        let mut delay = Duration::ZERO;
+        let mut backoff = RETRANSMIT_BACKOFF;
+        while self.rng.chance(self.loss) && delay < Duration::from_secs(5) {
+            delay += backoff.next_delay();
+        }
+        delay
+    }
+
     /// Returns the delay of the next message of the given size, including retransmissions.
     fn transit_time(&mut self, bytes: usize) -> Duration {
         let micros = |d: Duration| u64::try_from(d.as_micros()).unwrap_or(u64::MAX);
         let mut delay =
             Duration::from_micros(self.rng.between(micros(self.delay.0), micros(self.delay.1)));
-        let mut backoff = RETRANSMIT_BACKOFF;
-        while self.rng.chance(self.loss) && delay < Duration::from_secs(5) {
-            delay += backoff.next_delay();
-        }
+        let packets = match self.loss {
+            0 => 1,
+            _ => (bytes / PACKET_BYTES + 1).min(WINDOW_PACKETS),
+        };
+        let slowest = (0..packets).map(|_| self.retransmission_time()).max();
+        delay += slowest.unwrap_or_default();
         if let Some(bandwidth) = self.bandwidth {
             let now = Instant::now();
             let nanos = (bytes + OVERHEAD_BYTES) as u64 * 1_000_000_000 / bandwidth.max(1);
