@@ -7,7 +7,7 @@ use std::time::Duration;
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::ids::{LogIndex, LogPos, MemberId, Term};
 use kontiki_base::kv::KvError;
-use kontiki_base::net::PeerNet;
+use kontiki_base::net::{NetError, PeerNet};
 use kontiki_mvcc::Alarm;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::error::Fatal;
@@ -197,6 +197,14 @@ impl Inner {
             term: Term::new(vote.leader_id.term),
             id: MemberId::new(id),
             addr: addr.unwrap_or_default(),
+        })
+    }
+
+    /// Like [`Self::address_of`], with the error of a call that cannot be made.
+    pub(crate) fn peer_address(&self, to: MemberId) -> Result<String, NetError> {
+        self.address_of(to).ok_or_else(|| NetError::Unreachable {
+            to,
+            reason: "it is not a member".into(),
         })
     }
 

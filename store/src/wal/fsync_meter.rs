@@ -26,6 +26,7 @@ struct State {
     ended_at: Option<MonoTime>,
     last: Duration,
     slow_count: u64,
+    has_waited_for_space: bool,
 }
 
 /// The state of an [`FsyncMeter`] at one moment.
@@ -91,10 +92,18 @@ impl FsyncMeter {
         self.lock().started_at = Some(self.env.now_mono());
     }
 
+    /// Leaves the batch in progress out of the mean, because it shows nothing of the disk's speed.
+    pub(super) fn record_wait_for_space(&self) {
+        self.lock().has_waited_for_space = true;
+    }
+
     pub(super) fn end(&self) {
         let mut state = self.lock();
         let now = self.env.now_mono();
         let started_at = state.started_at.take();
+        if std::mem::take(&mut state.has_waited_for_space) {
+            return;
+        }
         state.last = started_at.map_or(Duration::ZERO, |at| now.since(at));
         state.ended_at = Some(now);
         state.slow_count += u64::from(state.last > self.slow_threshold);

@@ -445,6 +445,7 @@ fn run_thread(meter: Option<&FsyncMeter>, mut writer: WalWriter, mut queue: mpsc
                 RunOutcome::Completed => break,
                 RunOutcome::Closed => return,
                 RunOutcome::DiskFull => {
+                    meter.inspect(|meter| meter.record_wait_for_space());
                     std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
                     drain_queue(&mut batch, &mut queue);
                 }
@@ -496,6 +497,7 @@ async fn run_task(
                 RunOutcome::Completed => break,
                 RunOutcome::Closed => return,
                 RunOutcome::DiskFull => {
+                    meter.inspect(|meter| meter.record_wait_for_space());
                     env.sleep(DISK_FULL_RETRY_INTERVAL).await;
                     drain_queue(&mut batch, &mut queue);
                 }

@@ -8,10 +8,15 @@
 //! An election needs two fsyncs in a row: the candidate's and the voters'. A member that knows of an
 //! election therefore measures the disks of the voters that it needs before it starts another one. On
 //! slow disks, a fixed timeout would interrupt every election before it ends.
+//!
+//! Votes are small, so they also cross a link that drops large packets. Unless the last leader has
+//! committed an entry, a member therefore tests its links first, and lets the others try if it could
+//! not replicate to its voters.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::{MemberId, Term};
 use kontiki_base::mutant;
@@ -20,7 +25,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::error::Fatal;
 use openraft::raft::VoteRequest;
 
-use super::nomination;
+use super::nomination::{self, Nominator};
 use super::pre_vote::{self, Answers};
 use super::survey::{self, Assume};
 use super::transfer::is_witness;
@@ -33,6 +38,13 @@ const JITTER_HEARTBEATS: u32 = 2;
 /// How long a successor waits for the leader's last entries before it campaigns without them, in
 /// heartbeat intervals.
 const SUCCESSOR_HEARTBEATS: u32 = 3;
+/// How long a member that cannot replicate to its voters lets the others try, apart from the time
+/// for their disks. It grows with each term without a commit. It has an end, because probes also fail
+/// on links that carry some writes.
+const HOLD_BACK: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(8));
+/// The most that an fsync counts for until it has completed. A disk that hangs must not make an
+/// election last for ever.
+const MAX_PENDING_FSYNC: Duration = Duration::from_secs(2);
 
 type Result<T> = std::result::Result<T, Fatal<TypeConfig>>;
 
@@ -43,6 +55,8 @@ struct RaftState {
     membership: Arc<StoredMembership>,
     /// A voter whose removal is not committed yet may have the only log that can commit it.
     is_voter: bool,
+    /// The number of terms since that of the last entry that is known to be committed.
+    terms_without_commit: u64,
 }
 
 /// An election whose winner this member does not know.
@@ -55,15 +69,15 @@ struct Election {
 
 /// What a member does to get a leader.
 enum Action {
-    Campaign {
-        /// The voters that have not granted the pre-vote.
-        non_supporters: Vec<u64>,
-    },
+    Campaign,
     /// Moves to this term, because voters that are in it refuse earlier ones.
     RaiseTerm(u64),
     /// Asks this member, which has a better log, to campaign.
     Nominate(u64),
 }
+
+/// An action, and the answers to the pre-vote of the candidate that it is for.
+type Plan = (Action, Answers);
 
 struct Campaigner {
     inner: Arc<Inner>,
@@ -76,6 +90,9 @@ struct Campaigner {
     next_attempt: MonoTime,
     /// When pre-votes began to fail.
     refused_since: Option<MonoTime>,
+    /// When this member began to let the others try.
+    held_back_since: Option<MonoTime>,
+    nominator: Nominator,
 }
 
 pub(crate) async fn run(inner: Arc<Inner>) {
@@ -88,6 +105,8 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         jitter: random_jitter(&inner),
         next_attempt: inner.now(),
         refused_since: None,
+        held_back_since: None,
+        nominator: Nominator::default(),
     };
     // The loop ends when Raft stops. Raft reports the reason itself.
     while let Ok(pause) = campaigner.step().await {
@@ -113,8 +132,11 @@ async fn raft_state(inner: &Inner) -> Result<RaftState> {
     let state = inner.raft.with_raft_state(move |state| {
         let memberships = &state.membership_state;
         let lists = [memberships.effective(), memberships.committed()];
+        let vote = *state.vote_ref();
+        let commit_term = state.local_committed().map_or(0, |id| id.leader_id.term);
         RaftState {
-            vote: *state.vote_ref(),
+            vote,
+            terms_without_commit: vote.leader_id.term.saturating_sub(commit_term),
             role: state.server_state,
             membership: memberships.effective().clone(),
             is_voter: lists.iter().any(|it| it.voter_ids().any(|id| id == me)),
@@ -135,6 +157,10 @@ impl Campaigner {
             self.observe(state.vote);
         }
         let is_leading = state.role == ServerState::Leader && !inner.lease.has_passed(term);
+        if is_leading {
+            // Mutant M145: a nominee keeps leading until its lease has expired.
+            mutant!("M145", nomination::pass_to_hub(&inner, term).await, ());
+        }
         if is_leading || !state.is_voter {
             return Ok(inner.timings.leader_timeout());
         }
@@ -146,8 +172,8 @@ impl Campaigner {
         if let Some(remaining) = inner.time_until(self.deadline(&state)) {
             return Ok(remaining);
         }
-        if let Some(action) = self.choose_action(&state).await
-            && self.has_election_ended(&state, &action).await
+        if let Some((action, answers)) = self.choose_action(&state).await
+            && self.is_time_for(&state, &action, &answers).await
         {
             self.act(&state, action).await?;
         }
@@ -160,6 +186,9 @@ impl Campaigner {
     /// Takes note of the election that a member's vote shows.
     fn observe(&mut self, vote: Vote) {
         let term = vote.leader_id.term;
+        if term > self.latest_term {
+            self.held_back_since = None;
+        }
         if vote.committed && term >= self.latest_term {
             self.latest_term = term;
             self.election = None;
@@ -195,6 +224,7 @@ impl Campaigner {
         });
         if after_lease.is_some_and(|deadline| deadline > inner.now()) {
             self.refused_since = None;
+            self.held_back_since = None;
             inner.nomination.clear();
         }
         let after_election = self
@@ -204,8 +234,14 @@ impl Campaigner {
         deadlines.fold(self.next_attempt, MonoTime::max)
     }
 
+    /// Returns whether this member measures its voters before it acts. After a working leader, the
+    /// first attempt loses no time with that.
+    const fn must_survey(&self, state: &RaftState) -> bool {
+        self.election.is_some() || state.terms_without_commit > 0
+    }
+
     /// Requests pre-votes, and returns what follows from the answers.
-    async fn choose_action(&mut self, state: &RaftState) -> Option<Action> {
+    async fn choose_action(&mut self, state: &RaftState) -> Option<Plan> {
         let inner = self.inner.clone();
         let membership = state.membership.membership();
         let term = state.vote.leader_id.term;
@@ -216,27 +252,21 @@ impl Campaigner {
         let leader = inner.leader().map(|leader| leader.id.get());
         let silent = leader.filter(|_| self.refused_since.is_none() && !has_passed);
         let asked_at = inner.now();
-        // After a failed election, it matters which voters would grant, and not only how many.
-        let linger = inner.timings.heartbeat / 4 * u32::from(self.election.is_some());
+        // For a survey, it matters which voters would grant, and not only how many.
+        let linger = inner.timings.heartbeat / 4 * u32::from(self.must_survey(state));
         let answers = pre_vote::ask(&inner, membership, &request, silent, linger).await;
         answers.values().for_each(|it| self.observe(it.vote));
-        let has_granted = |id: &u64| answers.get(id).is_some_and(|it| it.vote_granted);
-        let campaign = Action::Campaign {
-            non_supporters: membership
-                .voter_ids()
-                .filter(|id| !has_granted(id))
-                .collect(),
-        };
         if pre_vote::is_won(membership, &answers) {
-            return (!pre_vote::has_rival(&inner, asked_at)).then_some(campaign);
+            let has_rival = pre_vote::has_rival(&inner, asked_at);
+            return (!has_rival).then_some((Action::Campaign, answers));
         }
         let refused_since = *self.refused_since.get_or_insert(inner.now());
         let latest_term = latest_term(&answers);
         if latest_term > term {
-            return Some(Action::RaiseTerm(latest_term));
+            return Some((Action::RaiseTerm(latest_term), answers));
         }
         if inner.nomination.hub(term + 1).is_some() {
-            return Some(campaign);
+            return Some((Action::Campaign, answers));
         }
         // A member with a better log gets the time to win by itself.
         let holder = inner.lease.last_renewal(term).map(|it| it.holder);
@@ -244,32 +274,70 @@ impl Campaigner {
         if !is_successor && inner.now().since(refused_since) < inner.timings.leader_timeout() {
             return None;
         }
-        let nominee = nomination::pick(&inner, membership, &request, &answers).await;
+        let picking = self
+            .nominator
+            .pick(&inner, membership, &request, &answers, linger);
+        let (nominee, answers) = picking.await?;
         // Mutant M129: the only member with a quorum cannot lead, because its log is behind.
-        mutant!("M129", nominee.map(Action::Nominate), None)
+        mutant!("M129", Some((Action::Nominate(nominee), answers)), None)
     }
 
-    /// Returns whether the last election has had the time that the disks need. If not, extends it.
-    async fn has_election_ended(&mut self, state: &RaftState, next: &Action) -> bool {
+    /// Returns whether `action` would interrupt neither an election nor a better member.
+    async fn is_time_for(&mut self, state: &RaftState, action: &Action, answers: &Answers) -> bool {
+        let inner = self.inner.clone();
+        let is_running = |it: Election| inner.now().since(it.seen_at) < it.timeout;
+        if self.election.is_some_and(is_running) {
+            return false;
+        }
+        let starts_election = !matches!(action, Action::RaiseTerm(_));
+        let is_nominee = inner
+            .nomination
+            .hub(state.vote.leader_id.term + 1)
+            .is_some();
+        let may_hold_back = starts_election && !is_nominee && self.must_survey(state);
+        if self.election.is_none() && !may_hold_back {
+            return true;
+        }
+        let has_granted = |id: &u64| answers.get(id).is_some_and(|it| it.vote_granted);
+        let mut excluded = Vec::from_iter(state.membership.voter_ids());
+        // Mutant M140: the disk of a voter that refuses the candidate sets the election timeout.
+        excluded.retain(|id| starts_election && mutant!("M140", !has_granted(id), false));
+        let mut view = survey::view_without(&inner, &excluded).await;
+        for pending in view.values_mut().filter(|it| !it.is_measured) {
+            pending.at_least = pending.at_least.min(MAX_PENDING_FSYNC);
+        }
+        let quorum = survey::quorum_latency(state.membership.membership(), &view, Assume::Best);
+        let slowest = view
+            .values()
+            .map(|it| it.at_least)
+            .max()
+            .unwrap_or_default();
+        // Mutant M146: a member that cannot replicate keeps interrupting one that can.
+        let holds_back = mutant!("M146", may_hold_back && quorum.is_none(), false)
+            && !self.have_others_tried(state, slowest);
+        // A member without a quorum can still be needed by a slow candidate.
+        self.has_election_ended(quorum.unwrap_or(slowest)) && !holds_back
+    }
+
+    fn have_others_tried(&mut self, state: &RaftState, fsync: Duration) -> bool {
+        let now = self.inner.now();
+        let failures = u32::try_from(state.terms_without_commit).unwrap_or(u32::MAX);
+        let delay = HOLD_BACK.delay(failures.saturating_sub(1)) + fsync * 4;
+        now.since(*self.held_back_since.get_or_insert(now)) >= delay
+    }
+
+    /// Returns whether the last election has had the time that the disks need, given the latency of
+    /// the `voters`. If not, extends it.
+    fn has_election_ended(&mut self, voters: Duration) -> bool {
         let inner = &self.inner;
         let Some(election) = &mut self.election else {
             return true;
         };
-        if inner.now().since(election.seen_at) < election.timeout {
-            return false;
-        }
         // Mutant M127: the election timeout does not follow the disks.
         mutant!("M127", return true);
-        let excluded = match next {
-            // Mutant M140: the disk of a voter that refuses the candidate sets the election timeout.
-            Action::Campaign { non_supporters } => mutant!("M140", &non_supporters[..], &[]),
-            Action::RaiseTerm(_) | Action::Nominate(_) => &[],
-        };
-        let view = survey::view_without(inner, excluded).await;
         let own = inner.fsync_meter.sample().latency();
-        let quorum = survey::quorum_latency(state.membership.membership(), &view, Assume::Best);
         // Each of the two fsyncs can wait for an earlier one.
-        let fsyncs = (own + quorum.unwrap_or(own)) * 2;
+        let fsyncs = (own + voters) * 2;
         let needed = inner.timings.election.0 + fsyncs;
         let elapsed = inner.now().since(election.seen_at);
         // A disk that has stalled for minutes may be fast again, so the measurement is repeated.
@@ -288,15 +356,15 @@ impl Campaigner {
         match action {
             Action::RaiseTerm(term) => inner.raise_term(Term::new(term)).await,
             // openraft lets no leader campaign, and a transfer cannot be taken back.
-            Action::Campaign { .. } if state.role == ServerState::Leader => {
+            Action::Campaign if state.role == ServerState::Leader => {
                 inner.raise_term(Term::new(term + 1)).await
             }
-            Action::Campaign { .. } => {
+            Action::Campaign => {
                 self.refused_since = None;
                 inner.raft.trigger().elect(false).await
             }
             Action::Nominate(nominee) => {
-                if nomination::send(&inner, nominee, term + 1).await {
+                if self.nominator.send(&inner, nominee, term + 1).await {
                     self.refused_since = None;
                 }
                 Ok(())

@@ -2,69 +2,132 @@
 //!
 //! Raft lets that member, the hub, win no election, and no other member can ask enough voters. So the
 //! hub nominates a voter whose log is good enough, and relays its vote requests. The nominee wins,
-//! and replicates its log to the hub. It has no quorum and releases its followers, so the hub wins
-//! the next election. Relaying a message cannot affect Raft's safety.
+//! replicates its log to the hub, and transfers leadership to it. Relaying a message cannot affect
+//! Raft's safety.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_base::env::MonoTime;
 use kontiki_base::ids::{MemberId, Term};
 use kontiki_base::kv::KvError;
+use kontiki_base::mutant;
 use kontiki_base::net::{NetError, PeerRpc};
+use kontiki_proto::store::HandOver;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::VoteRequest;
 
 use super::pre_vote::{self, Answers};
-use super::survey;
+use super::{survey, transfer};
 use crate::raft::inner::Inner;
+use crate::raft::task::with_timeout;
 use crate::raft::transport::relay::Hub;
 use crate::raft::types::{Membership, TypeConfig, is_quorum};
 use crate::raft::wire::admin::{AdminRequest, decode_reply};
 
-/// Returns a voter that a quorum would elect, given the `answers` that refused `request`.
-pub(super) async fn pick(
-    inner: &Inner,
-    membership: &Membership,
-    request: &VoteRequest<TypeConfig>,
-    answers: &Answers,
-) -> Option<u64> {
-    let is_good_enough = |log| {
-        is_quorum(membership, |id| {
-            answers.get(&id).is_some_and(|it| it.last_log_id <= log)
-        })
-    };
-    let nominees = Vec::from_iter(answers.iter().filter(|(_, answer)| {
-        answer.last_log_id > request.last_log_id && is_good_enough(answer.last_log_id)
-    }));
-    // A snapshot that is arriving already brings this member's log up to date.
-    if nominees.is_empty() || inner.incoming_snapshot.try_lock().is_err() {
-        return None;
-    }
-    // The choice is random, because a nominee may fail for reasons that this member cannot see.
-    let index = inner.env.random_u64() % nominees.len() as u64;
-    let (nominee, answer) = nominees[usize::try_from(index).ok()?];
-    // The first refusals do not tell a better log from a leader's lease.
-    let request = VoteRequest::new(request.vote, answer.last_log_id);
-    let answers = pre_vote::ask(inner, membership, &request, None, Duration::ZERO).await;
-    pre_vote::is_won(membership, &answers).then_some(*nominee)
+/// A nominee that has not campaigned within this time is replaced. It first waits for the last
+/// election to end, which takes four fsyncs.
+const NOMINEE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The hub's side of a nomination.
+#[derive(Default)]
+pub(super) struct Nominator {
+    /// The last nominee that has not refused, its term, and when it was first asked.
+    last: Option<(u64, u64, MonoTime)>,
 }
 
-/// Asks `nominee` to campaign in `term`, through this member. Returns whether it has agreed.
-pub(super) async fn send(inner: &Inner, nominee: u64, term: u64) -> bool {
-    let request = AdminRequest::Nominate {
-        hub: inner.id,
-        term: Term::new(term),
-    };
-    let to = MemberId::new(nominee);
-    let reply = call(inner, to, PeerRpc::Admin, request.encode()).await;
-    let result = reply.and_then(decode_reply);
-    match &result {
-        Ok(_) => tracing::info!(
-            nominee,
-            "no member with a recent log reaches a quorum; relaying the votes of one"
-        ),
-        Err(error) => tracing::debug!(nominee, %error, "the nomination has failed"),
+impl Nominator {
+    /// Returns the member that may be about to campaign in `term`.
+    fn nominee(&self, term: u64, now: MonoTime) -> Option<u64> {
+        let (nominee, its_term, asked_at) = self.last?;
+        (its_term == term && now.since(asked_at) < NOMINEE_TIMEOUT).then_some(nominee)
     }
-    result.is_ok()
+
+    /// Returns a voter that a quorum would elect, given the `answers` that refused `request`, and the
+    /// answers to its pre-vote. See [`pre_vote::ask`] for `linger`.
+    pub(super) async fn pick(
+        &self,
+        inner: &Inner,
+        membership: &Membership,
+        request: &VoteRequest<TypeConfig>,
+        answers: &Answers,
+        linger: Duration,
+    ) -> Option<(u64, Answers)> {
+        let is_good_enough = |log| {
+            is_quorum(membership, |id| {
+                answers.get(&id).is_some_and(|it| it.last_log_id <= log)
+            })
+        };
+        let nominees = Vec::from_iter(answers.iter().filter(|(_, answer)| {
+            answer.last_log_id > request.last_log_id && is_good_enough(answer.last_log_id)
+        }));
+        // A snapshot that is arriving already brings this member's log up to date.
+        if nominees.is_empty() || inner.incoming_snapshot.try_lock().is_err() {
+            return None;
+        }
+        let term = request.vote.leader_id.term;
+        // Mutant M147: two nominees split the votes of one term.
+        let earlier = mutant!("M147", self.nominee(term, inner.now()), None);
+        let earlier = nominees.iter().position(|(id, _)| Some(**id) == earlier);
+        // The choice is random, because a nominee may fail for reasons that this member cannot see.
+        let random = usize::try_from(inner.env.random_u64() % nominees.len() as u64).ok()?;
+        let (nominee, answer) = nominees[earlier.unwrap_or(random)];
+        // The first refusals do not tell a better log from a leader's lease.
+        let request = VoteRequest::new(request.vote, answer.last_log_id);
+        let answers = pre_vote::ask(inner, membership, &request, None, linger).await;
+        pre_vote::is_won(membership, &answers).then_some((*nominee, answers))
+    }
+
+    /// Asks `nominee` to campaign in `term`, through this member. Returns whether it has agreed.
+    pub(super) async fn send(&mut self, inner: &Inner, nominee: u64, term: u64) -> bool {
+        if self.nominee(term, inner.now()) != Some(nominee) {
+            self.last = Some((nominee, term, inner.now()));
+        }
+        let request = AdminRequest::Nominate {
+            hub: inner.id,
+            term: Term::new(term),
+        };
+        let to = MemberId::new(nominee);
+        let reply = call(inner, to, PeerRpc::Admin, request.encode()).await;
+        let Err(error) = reply.and_then(decode_reply) else {
+            tracing::info!(
+                nominee,
+                "no member with a recent log reaches a quorum; relaying the votes of one"
+            );
+            return true;
+        };
+        tracing::debug!(nominee, %error, "the nomination has failed");
+        // After a timeout, the nominee may still agree.
+        self.last = self.last.filter(|_| error == KvError::Timeout);
+        false
+    }
+}
+
+/// If this member has won `term` as a nominee, transfers leadership as soon as the hub has its log,
+/// unless it reaches a quorum after all.
+pub(super) async fn pass_to_hub(inner: &Inner, term: u64) {
+    let Some(hub) = inner.nomination.hub(term) else {
+        return;
+    };
+    let is_leading = || {
+        let metrics = inner.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let has_term = metrics.vote.leader_id.term == term && !inner.lease.has_passed(term);
+        metrics.state.is_leader() && has_term && !inner.is_stopped()
+    };
+    while is_leading() {
+        let pause = inner.env.sleep(inner.timings.heartbeat);
+        let confirming = inner.confirm_leadership(Term::new(term));
+        let confirmed = with_timeout(&*inner.env, inner.timings.heartbeat, confirming).await;
+        if confirmed == Some(true) {
+            return inner.nomination.clear();
+        }
+        if is_leading() && transfer::matched_in_term(inner, hub.id).is_some() {
+            inner.nomination.clear();
+            return transfer::resign_to(inner, hub.id, HandOver::Unreachable).await;
+        }
+        pause.await;
+    }
 }
 
 /// Checks that this member's campaign in `term` would help `hub`, and moves to the term before it.

@@ -21,7 +21,7 @@ use kontiki_proto::store::{Contact, HandOver, Health};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::survey::{self, Assume};
+use super::survey::{self, Assume, write_latency};
 use super::transfer::{self, can_lead};
 use crate::raft::consensus::{RaftStatus, Role};
 use crate::raft::inner::Inner;
@@ -34,10 +34,14 @@ const SLOW_FSYNC_WINDOW: Duration = Duration::from_secs(30);
 
 /// The pause after a survey that has found no better member.
 const SURVEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
+const VIEW_ATTEMPTS: u32 = 3;
 
 /// Minimum time between two leadership transfers that a member makes because of its own disk, while
 /// writes succeed. Disks that are slow in turn must not move leadership in a circle.
 const TRANSFER_COOLDOWN_PERIOD: Duration = Duration::from_secs(60);
+
+/// How long a new leader whose commits stall waits for a successor to get its log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Symptom {
@@ -115,6 +119,7 @@ async fn watch_symptoms(inner: &Inner) {
     let mut backoff = SURVEY_BACKOFF;
     let mut next_survey = MonoTime::default();
     let mut cooldown_until = MonoTime::default();
+    let mut followed_at = inner.now();
     while !inner.is_stopped() {
         inner.env.sleep(sample_interval(inner)).await;
         let status = inner.status.borrow().clone();
@@ -124,6 +129,7 @@ async fn watch_symptoms(inner: &Inner) {
             detector = Detector::default();
             detector.slow_fsyncs.total = inner.fsync_meter.sample().slow_count;
             backoff = SURVEY_BACKOFF;
+            followed_at = inner.now();
             continue;
         }
         let now = inner.now();
@@ -137,7 +143,8 @@ async fn watch_symptoms(inner: &Inner) {
         }) else {
             continue;
         };
-        let mut successor = find_better_member(inner, symptom).await;
+        let is_new_leader = now.since(followed_at) < CATCH_UP_TIMEOUT;
+        let mut successor = find_better_member(inner, symptom, is_new_leader).await;
         // The symptom may have ended before the others measured their disks. But the stalls on a lossy
         // link end and begin all the time, so a second survey decides.
         let status = inner.status.borrow().clone();
@@ -147,7 +154,7 @@ async fn watch_symptoms(inner: &Inner) {
                 && meter.sample().latency() <= meter.slow_threshold();
             // Mutant M134: a leader keeps a quorum that needs a lossy link.
             successor = match mutant!("M134", may_be_link, false) {
-                true => find_better_member(inner, symptom).await,
+                true => find_better_member(inner, symptom, is_new_leader).await,
                 false => None,
             };
         }
@@ -160,19 +167,25 @@ async fn watch_symptoms(inner: &Inner) {
     }
 }
 
-/// Returns the time in which `id` could both commit and apply an entry.
-fn write_latency(
-    membership: &Membership,
-    id: u64,
-    view: &View,
-    assume: Assume,
-) -> Option<Duration> {
-    let quorum = survey::quorum_latency(membership, view, assume)?;
-    Some(quorum.max(survey::ack_latency(view, id, assume)?))
+/// Returns this member's view if it shows slow writes. A probe can cross a lossy link by luck, so a
+/// fast view is checked again.
+async fn find_slow_view(inner: &Inner, membership: &Membership) -> Option<View> {
+    for _ in 0..VIEW_ATTEMPTS {
+        let view = survey::own_view(inner).await;
+        let latency = write_latency(membership, inner.id.get(), &view, Assume::Best);
+        if latency.is_none_or(|latency| latency >= inner.fsync_meter.slow_threshold()) {
+            return Some(view);
+        }
+    }
+    None
 }
 
 /// Returns a member that would be a clearly better leader, and the reason to give way to it.
-async fn find_better_member(inner: &Inner, symptom: Symptom) -> Option<(MemberId, HandOver)> {
+async fn find_better_member(
+    inner: &Inner,
+    symptom: Symptom,
+    is_new_leader: bool,
+) -> Option<(MemberId, HandOver)> {
     let stored = inner.current_membership();
     let membership = stored.membership();
     let me = inner.id.get();
@@ -182,16 +195,12 @@ async fn find_better_member(inner: &Inner, symptom: Symptom) -> Option<(MemberId
         let other = membership.voter_ids().find(|id| *id != me)?;
         return Some((MemberId::new(other), HandOver::StallingDisk));
     });
-    let own = survey::own_view(inner).await;
-    let own_latency = write_latency(membership, me, &own, Assume::Best);
     // Commits also stall under overload, and while a follower gets a snapshot.
-    if own_latency.is_some_and(|latency| latency < slow) {
-        return None;
-    }
+    let own = find_slow_view(inner, membership).await?;
+    let own_latency = write_latency(membership, me, &own, Assume::Best);
     // Mutant M131: a leader whose quorum cannot commit keeps leading.
     let has_stalled = mutant!("M131", symptom == Symptom::StalledCommits, false);
     let has_slow_disk = inner.fsync_meter.sample().latency() > slow;
-    let margin = inner.timings.election.0;
     let can_commit = survey::quorum_latency(membership, &own, Assume::Worst).is_some();
     let best = |views: &Views| {
         let better = views.iter().filter_map(|(id, view)| {
@@ -200,8 +209,21 @@ async fn find_better_member(inner: &Inner, symptom: Symptom) -> Option<(MemberId
             if can_commit && !own.contains_key(id) {
                 return None;
             }
+            let member = MemberId::new(*id);
+            let is_catching_up = is_new_leader
+                && own.contains_key(id)
+                && !inner.fsync_meter.is_hung()
+                && transfer::matched_in_term(inner, member).is_none();
+            if is_catching_up {
+                return None;
+            }
             let latency = write_latency(membership, *id, view, Assume::Worst)?;
-            let can_lead = can_lead(inner, MemberId::new(*id));
+            let can_lead = can_lead(inner, member);
+            // A member that cannot lead hands leadership back, unless this one is much worse.
+            let margin = match can_lead {
+                true => slow / 2,
+                false => inner.timings.election.0,
+            };
             let is_faster = own_latency.is_some_and(|own| latency * 2 < own);
             let reason = if has_slow_disk && is_faster && can_lead {
                 HandOver::StallingDisk
@@ -213,7 +235,7 @@ async fn find_better_member(inner: &Inner, symptom: Symptom) -> Option<(MemberId
             } else {
                 return None;
             };
-            Some((!can_lead, latency, MemberId::new(*id), reason))
+            Some((!can_lead, latency, member, reason))
         });
         better.min()
     };

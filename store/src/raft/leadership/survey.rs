@@ -66,6 +66,17 @@ pub(super) fn ack_latency(view: &View, id: u64, assume: Assume) -> Option<Durati
     (latency.is_measured || assume == Assume::Best).then_some(latency.at_least)
 }
 
+/// Returns the time in which `id` could both commit and apply an entry.
+pub(super) fn write_latency(
+    membership: &Membership,
+    id: u64,
+    view: &View,
+    assume: Assume,
+) -> Option<Duration> {
+    let quorum = quorum_latency(membership, view, assume)?;
+    Some(quorum.max(ack_latency(view, id, assume)?))
+}
+
 /// Returns the latency of this member's disk. If it is idle, writes to it first.
 async fn measure_disk(inner: &Inner) -> AckLatency {
     let before = inner.fsync_meter.sample();
@@ -105,18 +116,23 @@ pub(crate) async fn serve_probe(
     Ok(())
 }
 
-/// Returns whether a large message arrives on a new [`PeerRpc::Probe`] stream. It is shorter than a
+/// Opens a new connection to the peer port of `to`, and sends a large message. It is shorter than a
 /// probe, so the other member does not measure its disk, and only closes the stream.
-pub(crate) async fn test_link(inner: &Inner, mut stream: Box<dyn PeerStream>) -> bool {
+pub(crate) async fn test_link(inner: &Inner, to: MemberId) -> Result<(), NetError> {
+    let address = inner.peer_address(to)?;
+    let mut stream = match inner.net.open(to, &address, PeerRpc::Probe).await {
+        // A refusal also shows that the port works.
+        Err(NetError::Refused { .. }) => return Ok(()),
+        opened => opened?,
+    };
     let exchange = async {
         // A member of the last release has closed the stream already.
         if stream.send(Bytes::from_static(&PADDING[1..])).await.is_ok() {
             stream.recv().await;
         }
     };
-    with_timeout(&*inner.env, LINK_TEST_TIMEOUT, exchange)
-        .await
-        .is_some()
+    let arrived = with_timeout(&*inner.env, LINK_TEST_TIMEOUT, exchange).await;
+    arrived.ok_or(NetError::Timeout { to })
 }
 
 /// Sends a large message to a member, on a connection of its own. Returns `None` if it does not

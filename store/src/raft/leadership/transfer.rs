@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use kontiki_base::ids::MemberId;
 use kontiki_base::kv::KvError;
+use kontiki_base::mutant;
 use kontiki_proto::store::HandOver;
 use openraft::async_runtime::WatchReceiver as _;
 
@@ -16,13 +18,54 @@ use crate::raft::task::with_timeout;
 
 /// Transfers leadership to `to` at a client's request, unless that would stop or stall writes.
 pub(crate) async fn transfer_on_request(inner: &Inner, to: MemberId) -> Result<(), KvError> {
-    if to != inner.id && is_much_worse(inner, to).await {
+    let is_other_voter = to != inner.id
+        && inner
+            .current_membership()
+            .voter_ids()
+            .any(|id| id == to.get());
+    if is_other_voter && let Some(obstacle) = find_obstacle(inner, to).await {
         return Err(KvError::Unavailable(format!(
-            "cannot transfer leadership: member {to} reaches no quorum, or only one with much \
-             slower disks. Choose another member"
+            "cannot transfer leadership: member {to} {obstacle}. Choose another member"
         )));
     }
     transfer_leader(inner, to, HandOver::Asked).await
+}
+
+/// Returns why `member` must not succeed this leader. A transfer cannot be taken back.
+async fn find_obstacle(inner: &Inner, member: MemberId) -> Option<&'static str> {
+    match futures::join!(is_much_worse(inner, member), gets_entries(inner, member)) {
+        (true, _) => Some("reaches no quorum, or depends on much slower disks"),
+        // Mutant M148: leadership is transferred to a member whose log is behind.
+        (_, false) => mutant!("M148", Some("has not caught up with the leader"), None),
+        _ => None,
+    }
+}
+
+/// Returns the index up to which `member` has this leader's log, if that is in the current term.
+pub(super) fn matched_in_term(inner: &Inner, member: MemberId) -> Option<u64> {
+    let metrics = inner.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let matched = (*metrics.replication.as_ref()?.get(&member.get())?)?;
+    (matched.leader_id.term == metrics.current_term).then_some(matched.index)
+}
+
+/// Returns whether `member` catches up soon, or is behind only because its disk is slow.
+async fn gets_entries(inner: &Inner, member: MemberId) -> bool {
+    let committed = inner.status.borrow().committed.get();
+    let mut metrics = inner.raft.metrics();
+    let caught_up = async {
+        while matched_in_term(inner, member) < Some(committed) && metrics.changed().await.is_ok() {}
+    };
+    let caught_up = with_timeout(&*inner.env, inner.timings.election.1, caught_up).await;
+    if caught_up.is_some() {
+        return true;
+    }
+    let address = matched_in_term(inner, member).and(inner.address_of(member));
+    let probe = address
+        .as_ref()
+        .map(|it| survey::probe(inner, member.get(), it));
+    let latency = OptionFuture::from(probe).await.flatten();
+    latency.is_some_and(|it| it.is_measured && it.at_least > inner.fsync_meter.slow_threshold())
 }
 
 /// Returns whether `member` is known to commit much later than this member, or not at all.
@@ -34,9 +77,17 @@ async fn is_much_worse(inner: &Inner, member: MemberId) -> bool {
     let Some(view) = views.get(&member.get()) else {
         return false;
     };
-    let latency = survey::quorum_latency(membership, view, Assume::Best);
-    latency.is_none_or(|latency| latency > margin)
-        && survey::commits_sooner(membership, &survey::own_view(inner).await, view, margin)
+    let latency = survey::write_latency(membership, member.get(), view, Assume::Best);
+    if latency.is_some_and(|latency| latency <= margin) {
+        return false;
+    }
+    let own = survey::own_view(inner).await;
+    // Faster members would win the election while such a successor saves its vote.
+    let own_latency = survey::write_latency(membership, inner.id.get(), &own, Assume::Worst);
+    let has_slow_disk = latency
+        .zip(own_latency)
+        .is_some_and(|(its, own)| own * 2 + margin < its);
+    has_slow_disk || survey::commits_sooner(membership, &own, view, margin)
 }
 
 /// Transfers leadership to `to` and waits until another member is the leader.
@@ -135,7 +186,7 @@ pub(crate) async fn resign_leadership_to(
     };
     transferees.sort_unstable_by(|a, b| b.cmp(a));
     for (_, _, transferee) in &transferees {
-        if !is_much_worse(inner, *transferee).await {
+        if find_obstacle(inner, *transferee).await.is_none() {
             return resign_to(inner, *transferee, reason).await;
         }
     }

@@ -1,5 +1,5 @@
-//! Lets members exchange their vitals and probe each other's peer ports. The store only carries
-//! the vitals: the server that it is part of produces and judges them.
+//! Lets members exchange their vitals. The store only carries them: the server that it is part of
+//! produces and judges them.
 
 use bytes::Bytes;
 use kontiki_base::ids::MemberId;
@@ -8,19 +8,11 @@ use kontiki_proto::store::Vitals;
 use prost::Message as _;
 
 use crate::raft::inner::Inner;
-use crate::raft::leadership::survey;
-
-fn address_of(inner: &Inner, to: MemberId) -> Result<String, NetError> {
-    inner.address_of(to).ok_or_else(|| NetError::Unreachable {
-        to,
-        reason: "it is not a member".into(),
-    })
-}
 
 /// Sends this member's vitals to `to`, and passes the reply on to the vitals' handler. Vitals travel
 /// both ways, so that two members learn of each other if either can connect.
 pub(crate) async fn exchange(inner: &Inner, to: MemberId) -> Result<(), NetError> {
-    let address = address_of(inner, to)?;
+    let address = inner.peer_address(to)?;
     let reply = inner
         .net
         .call(to, &address, PeerRpc::Vitals, encode_local(inner));
@@ -34,20 +26,6 @@ pub(crate) async fn exchange(inner: &Inner, to: MemberId) -> Result<(), NetError
 pub(crate) fn serve(inner: &Inner, request: Bytes) -> Result<Bytes, prost::DecodeError> {
     deliver(inner, request)?;
     Ok(encode_local(inner))
-}
-
-/// Opens a new connection to the peer port of `to`, and sends a large message. A refusal also shows
-/// that the port works.
-pub(crate) async fn probe(inner: &Inner, to: MemberId) -> Result<(), NetError> {
-    let address = address_of(inner, to)?;
-    match inner.net.open(to, &address, PeerRpc::Probe).await {
-        Ok(stream) => {
-            let has_arrived = survey::test_link(inner, stream).await;
-            has_arrived.then_some(()).ok_or(NetError::Timeout { to })
-        }
-        Err(NetError::Refused { .. }) => Ok(()),
-        Err(error) => Err(error),
-    }
 }
 
 /// A member without a handler sends an empty message.

@@ -356,7 +356,8 @@ async fn receive_snapshot(
     let term = Term::new(offer.vote.leader_id.term);
     // A sender that has frozen must not keep the next leader's snapshot waiting.
     let is_deposed = async {
-        while inner.last_vote_term() <= term {
+        // Mutant M144: the snapshot of a frozen leader keeps that of the next one waiting.
+        while kontiki_base::mutant!("M144", inner.last_vote_term() <= term, true) {
             inner.env.sleep(inner.timings.heartbeat).await;
         }
     };

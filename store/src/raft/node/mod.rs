@@ -39,7 +39,7 @@ use super::consensus::{Consensus, DiskSpace, LeaderHandler, Member, RaftStatus};
 use super::corruption::{rebuild, scrub};
 use super::inner::Inner;
 use super::leadership::{
-    campaign, check_quorum, leader_timeout, reachability, slow_leader, sole_voter, transfer,
+    campaign, check_quorum, leader_timeout, reachability, slow_leader, sole_voter, survey, transfer,
 };
 use super::membership::{change, query, removal, vitals};
 use super::requests::read_barrier::ReadBarrier;
@@ -256,7 +256,7 @@ impl RaftNode {
     /// Checks that a member's peer port accepts a new connection, and a large message.
     pub fn probe_peer_port(&self, of: MemberId) -> BoxFuture<'static, Result<(), NetError>> {
         let inner = self.inner.clone();
-        Box::pin(async move { vitals::probe(&inner, of).await })
+        Box::pin(async move { survey::test_link(&inner, of).await })
     }
 
     /// If this member is the leader, transfers leadership to the most up-to-date of the voters `to`
@@ -330,7 +330,8 @@ impl Consensus for RaftNode {
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.inner.peers.problems(self.inner.now());
         problems.extend(disk_space::problem(&self.inner));
-        problems.extend(self.inner.fsync_meter.is_hung().then(|| {
+        let is_hung = self.inner.fsync_meter.is_hung() && !self.inner.is_waiting_for_space();
+        problems.extend(is_hung.then(|| {
             let remedy = "check its disk, and the kernel's log";
             Problem::new(Cause::SlowDisk, "has a disk that hangs", remedy)
         }));
