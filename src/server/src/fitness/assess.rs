@@ -53,6 +53,11 @@ pub(super) fn assess(members: &[Member], voters: usize) -> Vec<Member> {
             if is_failing_for_all(problem, members) {
                 problem.set_impact(Impact::None);
             }
+            // Such a server does not catch up, so its writes time out.
+            if problem.cause == Cause::Behind && ports[0].fails_from_leader(member) {
+                problem.set_impact(Impact::Failed);
+                problem.subject = LINK_TO_LEADER.into();
+            }
         }
         problems.extend(clock_problem(member, members, voters));
         for port in &ports {
@@ -162,6 +167,12 @@ impl<'a> Reachability<'a> {
         }
     }
 
+    fn fails_from_leader(&self, target: &Member) -> bool {
+        let leader = self.members.iter().find(|m| target.leader == Some(m.id));
+        let error = leader.and_then(|leader| self.result(leader, target));
+        error.is_some_and(|error| !error.is_empty())
+    }
+
     /// Returns the results of the probes that `observer` has made of other members.
     fn results_from(&self, observer: &'a Member) -> impl Iterator<Item = (&'a Member, &'a str)> {
         let targets = self.members.iter().filter(|m| m.id != observer.id);
@@ -233,12 +244,21 @@ impl<'a> Reachability<'a> {
 
     /// Reports the members that `member` cannot reach, unless they are blamed for that. It is unfit
     /// only if it reaches nobody, and that is more than one broken link, or if it cannot pass writes
-    /// to the leader.
+    /// to the leader, whoever is to blame.
     fn outbound_problem(&self, member: &'a Member) -> Option<pb::Problem> {
         let results: Vec<(&Member, &str)> = self.results_from(member).collect();
+        // Mutant M139: a server that cannot send writes to the leader keeps its clients.
+        let carries_writes = mutant!("M139", matches!(self.port, Port::Peer), false);
+        // If no member reaches any other, the leader is no better than its followers.
+        let is_shared =
+            |target: &Member| matches!(self.unreachable.get(&target.id), Some((Impact::None, _)));
+        let is_needed = |target: &Member| {
+            carries_writes && member.leader == Some(target.id) && !is_shared(target)
+        };
+        let is_blamed = |target: &Member| self.unreachable.contains_key(&target.id);
         let failures: Vec<&(&Member, &str)> = results
             .iter()
-            .filter(|(m, error)| !error.is_empty() && !self.unreachable.contains_key(&m.id))
+            .filter(|(m, error)| !error.is_empty() && (is_needed(m) || !is_blamed(m)))
             .collect();
         let (first, error) = failures.first()?;
         let names: Vec<&str> = failures.iter().map(|(m, _)| m.name.as_str()).collect();
@@ -247,10 +267,9 @@ impl<'a> Reachability<'a> {
             failures.len() > 1 || (results.len() == 1 && !self.observers_of(first).0.is_empty());
         // Mutant M137: a server is blamed for a single broken link.
         let is_isolated = mutant!("M137", is_confirmed, true)
+            && !failures.iter().all(|(m, _)| is_blamed(m))
             && self.reaches_another(member, member) == Some(false);
-        // Mutant M139: a server that cannot send writes to the leader keeps its clients.
-        let misses_leader = mutant!("M139", matches!(self.port, Port::Peer), false)
-            && failures.iter().any(|(m, _)| member.leader == Some(m.id));
+        let misses_leader = failures.iter().any(|(m, _)| is_needed(m));
         let impact = if is_isolated || misses_leader {
             Impact::Failed
         } else {

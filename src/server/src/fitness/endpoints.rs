@@ -100,7 +100,7 @@ impl EndpointSelector {
 }
 
 /// Returns whether a server has not been ready since its start.
-fn is_starting(member: &Member) -> bool {
+pub(super) fn is_starting(member: &Member) -> bool {
     let mut problems = member.report.problems.iter();
     member.report.api_url.is_empty() && problems.any(|problem| problem.cause == Cause::NotReady)
 }

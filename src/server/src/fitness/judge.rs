@@ -39,6 +39,8 @@ pub struct Verdict {
     pub(crate) servers: BTreeSet<MemberId>,
     /// The servers that step aside.
     pub(crate) unfit: BTreeSet<MemberId>,
+    /// The servers that would hand leadership on as soon as their delays have passed.
+    pub(super) less_fit: BTreeSet<MemberId>,
     /// Which addresses belong in the `kubernetes` Service, if this server is the leader.
     pub(crate) endpoints: EndpointStates,
     /// What `kontiki status` says about each member.
@@ -47,7 +49,7 @@ pub struct Verdict {
 
 impl Verdict {
     /// Returns the worst problem of each server that steps aside.
-    pub(crate) fn describe_unfit(&self) -> BTreeMap<MemberId, String> {
+    pub fn describe_unfit(&self) -> BTreeMap<MemberId, String> {
         let describe = |id: &MemberId| {
             let problems = Vec::from_iter(self.problems.get(id)?);
             Some((*id, worst(&problems)?.description))
@@ -76,6 +78,50 @@ fn not_shared<'a>(
     problems.into_iter().filter(|own| !is_shared(own)).collect()
 }
 
+fn lacks_leader(problems: &[&Problem]) -> bool {
+    let mut problems = problems.iter();
+    problems.any(|p| p.cause == Cause::NoLeader || p.subject == LINK_TO_LEADER)
+}
+
+/// Returns whether only failed probes between members show `problem`, apart from those of a leader.
+fn is_about_links(problem: &Problem) -> bool {
+    match Cause::from_name(&problem.cause) {
+        Some(Cause::CannotReachPeers) => problem.subject != LINK_TO_LEADER,
+        Some(Cause::Unreachable | Cause::ApiUnreachable) => problem.subject.is_empty(),
+        _ => false,
+    }
+}
+
+/// Returns what the probes of other members show of `local`, for its own report. Servers that hear
+/// different observers would otherwise each take the other for fitter.
+pub(super) fn known_link_problems(local: MemberId, members: &[Member]) -> Vec<Problem> {
+    let own = members.iter().filter(|member| member.id == local);
+    let found = own
+        .flat_map(|member| &member.report.problems)
+        .filter(|p| can_count(p) && is_about_links(p) && p.cause != Cause::CannotReachPeers);
+    let never_counted = |p: &Problem| Problem {
+        delay_ms: u32::MAX,
+        ..p.clone()
+    };
+    found.map(never_counted).collect()
+}
+
+/// Returns whether `member` would soon hand leadership back to `local`. Symptoms do not count, because
+/// they change with the leader.
+fn would_hand_back(member: &Member, local: &Member) -> bool {
+    let causes = |of: &Member, other| {
+        let mut problems = not_shared(&of.report.problems, other);
+        problems.retain(|p| can_count(p) && Class::of(p).symptom_rank().is_none());
+        score(&problems, Impact::CannotLead)
+    };
+    causes(member, local) > causes(local, member)
+}
+
+/// Returns whether `problem` can ever count against its server.
+fn can_count(problem: &Problem) -> bool {
+    problem.impact() != Impact::None && problem.delay_ms != u32::MAX
+}
+
 /// If `other` is a fitter server than `member`, returns the problems that make the difference. Of
 /// the problems of `member`, only `counted` are considered, from the impact `least` up.
 fn compare<'a>(
@@ -86,15 +132,17 @@ fn compare<'a>(
 ) -> Option<Vec<&'a Problem>> {
     let own = not_shared(counted.iter().copied(), other);
     let mut others = not_shared(&other.report.problems, member);
-    let lacks_leader = own.iter().any(|p| p.cause == Cause::NoLeader);
-    others.retain(|p| {
-        // A server that only misses its leader can still replace that leader.
-        let is_link_to_member = p.subject == LINK_TO_LEADER && other.leader == Some(member.id);
-        // A server that has a leader takes writes, whichever other servers it misses.
-        let is_harmless = p.cause == Cause::CannotReachPeers && p.subject != LINK_TO_LEADER;
-        // Mutant M143: a server without a leader keeps its clients if the others miss a peer.
-        !(is_link_to_member || mutant!("M143", lacks_leader && is_harmless, false))
-    });
+    // A server that only misses its leader can replace that leader, and then serve its clients.
+    let is_broken = |p: &&Problem| p.impact() == Impact::Failed && !is_about_links(p);
+    if other.leader == Some(member.id) && (least == Impact::CannotLead || own.iter().any(is_broken))
+    {
+        others.retain(|p| p.subject != LINK_TO_LEADER);
+    }
+    // A server that reaches its leader takes writes, whichever of its other links are broken.
+    // Mutant M143: a server without a leader keeps its clients if the others miss a peer.
+    if mutant!("M143", lacks_leader(&own), false) {
+        others.retain(|p| !is_about_links(p));
+    }
     let others = score(&others, least);
     let is_usable = !other.report.is_witness && other.id != member.id && others[0] == 0;
     (is_usable && others < score(&own, least)).then_some(own)
@@ -164,7 +212,7 @@ impl Judge {
                 .collect();
             let counted: Vec<&Problem> = all
                 .into_iter()
-                .filter(|problem| deciding.contains(problem))
+                .filter(|problem| can_count(problem) && deciding.contains(problem))
                 .collect();
             let counted = self.deciding.lasting(now, member.id, counted);
             let unfit_reason = members
@@ -176,6 +224,12 @@ impl Judge {
             if member.id == local {
                 verdict.unfit_reason = unfit_reason;
                 verdict.successors = successors(member, &counted, members);
+                let less_fit = members
+                    .iter()
+                    .filter(|other| would_hand_back(other, member));
+                // Mutant M149: a leader with a slow disk gives way to a server that hands back.
+                verdict.less_fit =
+                    mutant!("M149", less_fit.map(|it| it.id).collect(), BTreeSet::new());
                 verdict.has_wrong_clock = deciding.iter().any(|p| p.cause == Cause::Clock);
                 verdict.has_wrong_keys = has_wrong_keys(member, members);
             }

@@ -25,8 +25,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::endpoints::EndpointSelector;
-use super::judge::{Judge, TransferCooldown, Verdict};
+use super::endpoints::{EndpointSelector, is_starting};
+use super::judge::{Judge, TransferCooldown, Verdict, known_link_problems};
 use super::overruns::{Announced, OverrunWatch};
 use super::platform::{Platform, SystemPlatform};
 use super::probe::Prober;
@@ -259,11 +259,14 @@ impl Thread {
         let mut probes = self.probes.subscribe();
         let mut announced = Announced::default();
         let mut has_heard_peers = false;
+        let mut problems = Vec::new();
         loop {
             let raft = self.store.raft_status();
-            self.publish_report(self_check.run(&raft, self.reports.max_applied_by_peers()));
+            problems.extend(self_check.run(&raft, self.reports.max_applied_by_peers()));
+            self.publish_report(problems);
             let voters = raft.members.iter().filter(|m| !m.learner).count();
             let members = assess::assess(&self.reports.recent(&raft), voters);
+            problems = known_link_problems(raft.id, &members);
             if let Some(overruns) = self.overruns() {
                 let peers = members.iter().filter(|member| member.id != raft.id);
                 overruns.learn_from(peers, &mut announced);
@@ -273,10 +276,12 @@ impl Thread {
             let responding = self.responding.borrow().clone();
             verdict.endpoints = endpoints.select(now, &raft, &members, &responding, &verdict.unfit);
             let servers = members.iter().filter(|member| !member.report.is_witness);
-            verdict.servers = servers.map(|member| member.id).collect();
+            verdict.servers = servers.clone().map(|member| member.id).collect();
+            let starting = servers.filter(|member| is_starting(member));
+            verdict.less_fit.extend(starting.map(|member| member.id));
             let witnesses = members.iter().filter(|member| member.report.is_witness);
             let cannot_lead = witnesses.map(|member| member.id);
-            let cannot_lead = cannot_lead.chain(verdict.unfit.iter().copied());
+            let cannot_lead = cannot_lead.chain(verdict.unfit.union(&verdict.less_fit).copied());
             self.reports.set_cannot_lead(cannot_lead.collect());
             self.add_certificate_errors(&raft, &mut verdict);
             self.publish_verdict(verdict);
@@ -299,7 +304,9 @@ impl Thread {
     fn readiness(&self) -> Readiness {
         let state = self.state.borrow();
         let mut problems = state.fitness.problems.iter();
+        let (causes, _) = &*self.report_changed.borrow();
         Readiness {
+            is_behind: causes.iter().any(|cause| *cause == Cause::Behind),
             is_serving: !state.fitness.api_url.is_empty() && !state.is_stopping,
             is_ready: problems.all(|problem| problem.cause != Cause::NotReady),
             is_fit: self.verdict.borrow().unfit_reason.is_none(),

@@ -26,7 +26,7 @@ pub(super) struct Reports {
     local: watch::Sender<Vitals>,
     /// The vitals of each peer, and when they arrived.
     peers: watch::Sender<BTreeMap<MemberId, (MonoTime, Vitals)>>,
-    /// The witnesses and the unfit servers.
+    /// The witnesses, and the servers that are less fit than another.
     cannot_lead: watch::Sender<Vec<MemberId>>,
     /// A response carries the grant of the claim in its request.
     address_lease: Arc<SharedLease>,

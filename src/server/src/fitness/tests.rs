@@ -176,6 +176,22 @@ fn server_that_misses_the_leader_steps_aside_unless_the_leader_is_sick() {
 }
 
 #[test]
+fn only_a_leader_that_alone_is_unreachable_takes_its_followers_clients() {
+    let mut cluster = Cluster::new(3);
+    for follower in [1, 2] {
+        cluster.members[follower].leader = Some(id(0));
+        cluster.fail_peer_probes(follower, &[0]);
+    }
+    let verdict = cluster.settle();
+    assert_eq!(
+        (unfit(&verdict), successors(&verdict)),
+        (vec![1, 2], vec![1, 2])
+    );
+    (0..3).for_each(|observer| cluster.fail_peer_probes(observer, &[0, 1, 2]));
+    assert!(cluster.settle().unfit.is_empty());
+}
+
+#[test]
 fn probes_of_an_earlier_process_do_not_count() {
     let mut cluster = Cluster::new(3);
     cluster.fail_api_probes(1, &[0]);

@@ -75,6 +75,8 @@ pub(crate) struct Readiness {
     /// Whether it passes its readiness checks right now. Those fail during every election.
     pub(crate) is_ready: bool,
     pub(crate) is_fit: bool,
+    /// Whether other members have applied entries for seconds that it lacks.
+    pub(crate) is_behind: bool,
     /// Whether other members follow a leader from which it hears nothing.
     pub(crate) is_cut_off: bool,
     /// How much longer than usual members may disagree about the leader, because disks are slow.
@@ -171,9 +173,10 @@ impl<'a> Holder<'a> {
         self.cut_off_since = readiness.is_cut_off.then_some(since);
         let delay = CUT_OFF_DELAY + readiness.slow_disk_delay;
         let is_cut_off = readiness.is_cut_off && now.since(since) >= delay;
+        let may_be_electing = !readiness.is_behind && self.shared.lease.lock().holds();
         if !readiness.is_serving || self.error.is_some() || is_cut_off {
             Candidacy::None
-        } else if readiness.is_fit && (readiness.is_ready || self.shared.lease.lock().holds()) {
+        } else if readiness.is_fit && (readiness.is_ready || may_be_electing) {
             Candidacy::Fit
         } else {
             Candidacy::Unfit

@@ -31,6 +31,8 @@ const CLAIM_INTERVAL: Duration = Duration::from_millis(50);
 /// A member that has been silent for longer is not waited for. Shorter than a grant, so that the
 /// successor is already claiming when the grants expire.
 const MAX_REPORT_AGE: Duration = Duration::from_millis(2_300);
+/// A grant that has been renewed within this time is for a server that still claims the lease.
+const MAX_RENEWAL_AGE: Duration = Duration::from_secs(1);
 
 /// What a server must do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +66,8 @@ struct Peer {
     received: MonoTime,
     boot_id: u64,
     report: AddressLease,
+    /// When its grant was last seen to change.
+    granted: Option<MonoTime>,
 }
 
 #[derive(Debug)]
@@ -141,7 +145,12 @@ impl Lease {
             boot_id,
             sequence: report.sequence,
         };
-        self.consider(now, round, report.claims);
+        // The claimant may be unable to hear the server that it should yield to.
+        let is_fitter =
+            |(id, other): (_, &AddressLease)| id != from && other.candidacy > report.candidacy;
+        if !report.claims || !self.recent_reports(now).any(is_fitter) {
+            self.consider(now, round, report.claims);
+        }
         if let Some(grant) = report.grant {
             self.count_grant(from, grant);
         }
@@ -149,11 +158,17 @@ impl Lease {
             .retain(|_, peer| now.since(peer.received) <= MAX_REPORT_AGE);
         let is_newer =
             |known: &Peer| known.boot_id == boot_id && known.report.sequence > report.sequence;
-        if !self.peers.get(&from).is_some_and(is_newer) {
+        let known = self.peers.get(&from);
+        if !known.is_some_and(is_newer) {
+            let granted = known.and_then(|known| match known.report.grant == report.grant {
+                true => known.granted,
+                false => Some(now),
+            });
             let peer = Peer {
                 received: now,
                 boot_id,
                 report,
+                granted,
             };
             self.peers.insert(from, peer);
         }
@@ -234,7 +249,8 @@ impl Lease {
         } else {
             candidacy
         };
-        let wants_lease = self.wants_lease(now, own_id, candidacy);
+        let wants_lease = self.wants_lease(now, own_id, candidacy)
+            && (self.holds() || !self.has_rival(now, own_id, voters));
         if self.claim.is_some() && !wants_lease {
             self.candidacy = candidacy;
             return Action::Release;
@@ -262,6 +278,29 @@ impl Lease {
             let own_rank = (candidacy, Reverse(own_id));
             peers.all(|(id, peer)| !peer.holds && (peer.candidacy(), Reverse(id)) < own_rank)
         }
+    }
+
+    /// Returns whether grants to other servers leave this one no majority, and one of those has a
+    /// lower ID. Servers that cannot hear each other would otherwise split the grants for ever.
+    fn has_rival(&self, now: MonoTime, own_id: MemberId, voters: &[MemberId]) -> bool {
+        let heard = self
+            .recent_reports(now)
+            .filter(|(id, _)| voters.contains(id));
+        let rivals = Vec::from_iter(heard.map(|(id, report)| {
+            let is_renewed = |at| now.since(at) <= MAX_RENEWAL_AGE;
+            // A server that this one hears says itself whether it claims the lease.
+            let is_heard = |id| id == own_id || self.recent_reports(now).any(|it| it.0 == id);
+            let grant = report
+                .grant
+                .filter(|it| !is_heard(MemberId::new(it.member_id)))?;
+            self.peers[&id]
+                .granted
+                .is_some_and(is_renewed)
+                .then_some(grant.member_id)
+        }));
+        let free = rivals.iter().filter(|rival| rival.is_none()).count();
+        (free + usize::from(voters.contains(&own_id))) * 2 <= voters.len()
+            && rivals.iter().flatten().any(|id| *id < own_id.get())
     }
 
     fn pursue_claim(&mut self, now: MonoTime, own_id: MemberId, voters: &[MemberId]) -> Action {

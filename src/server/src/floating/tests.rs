@@ -245,8 +245,13 @@ fn address_leaves_a_silent_holder_within_three_seconds_and_does_not_return() {
 
 #[test]
 fn holder_hands_over_at_once_when_it_stops_or_another_is_fitter() {
-    for candidacy in [Candidacy::None, Candidacy::Unfit] {
-        let mut world = settled();
+    for (size, candidacy) in [
+        (3, Candidacy::None),
+        (3, Candidacy::Unfit),
+        (5, Candidacy::None),
+    ] {
+        let mut world = World::new(size, 0);
+        world.run_for(GRANT_DURATION + Duration::from_millis(1_100));
         world.members[0].candidacy = candidacy;
         world.run_for(Duration::from_millis(100));
         assert_eq!(world.owner(), Some(1));
@@ -293,4 +298,26 @@ fn address_stays_with_the_only_server_that_hears_a_majority() {
         world.run_for(GRANT_DURATION);
         assert_eq!(world.owner(), Some(hub));
     }
+}
+
+#[test]
+fn servers_that_cannot_hear_each_other_do_not_split_the_grants() {
+    for seed in 0..20 {
+        let mut world = World::new(5, seed);
+        world.max_delay_ms = 100;
+        world.cut_links.extend([(0, 1), (1, 0)]);
+        world.members[4].is_frozen = true;
+        world.run_for(GRANT_DURATION + Duration::from_secs(1));
+        assert!(world.owner().is_some(), "seed {seed}");
+    }
+}
+
+#[test]
+fn address_leaves_an_unfit_holder_that_cannot_hear_the_fit_server() {
+    let mut world = settled();
+    world.cut_links.extend([(0, 1), (1, 0)]);
+    world.members[0].candidacy = Candidacy::Unfit;
+    world.members[2].candidacy = Candidacy::None;
+    world.run_for(3 * GRANT_DURATION);
+    assert_eq!(world.owners, [0, 1]);
 }
