@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::try_join_all;
+use kontiki_base::ids::Term;
 use kontiki_base::{Code, local_storage};
 use kontiki_machinery::cidr::{IpFamily, IpNet};
 use kontiki_registry::admission::cluster_ip::DEFAULT_SERVICE_CIDR;
@@ -24,7 +25,7 @@ use super::kubernetes_endpoints::{self, EndpointsObject, ServerAddresses, Server
 use super::{autoregister, flow_control, front_proxy, rbac, service_cidrs};
 use crate::certificates::signer::certificate_to_pem;
 use crate::error::Result;
-use crate::request::options::server_write_options;
+use crate::request::options::{WriteOptions, server_write_options};
 use crate::request::user::server_user;
 use crate::storage::Target;
 use crate::util::env::EnvExt as _;
@@ -149,7 +150,8 @@ impl BootstrapController {
     /// On the leader, sets the endpoints of the `kubernetes` Service to the servers that can
     /// serve requests. No other server changes them, because it does not probe.
     async fn publish_servers(&self, publisher: &mut Publisher) -> Result<()> {
-        if !self.ctx.storage.kv.status().is_leader {
+        let status = self.ctx.storage.kv.status();
+        if !status.is_leader {
             *publisher = Publisher::default();
             return Ok(());
         }
@@ -158,8 +160,8 @@ impl BootstrapController {
             0 | 1 => servers.clone(),
             _ => publisher.prober.probe(&self.ctx.env, &servers).await,
         };
-        self.reconcile_endpoints(&self.advertise.states().select(&servers, reachable))
-            .await?;
+        let listed = self.advertise.states().select(&servers, reachable);
+        self.reconcile_endpoints(&listed, status.term).await?;
         if publisher.cleaned_for.as_ref() != Some(&servers) {
             self.delete_unused_slices(&servers).await?;
             publisher.cleaned_for = Some(servers);
@@ -233,7 +235,7 @@ impl BootstrapController {
         let data = json!({"client-ca-file": only_certificates(pem)});
         let target = ensure(front_proxy::CONFIG_MAP_NAME, &data).await?;
         let desired = json!({"data": data});
-        self.sync_fields(target, &["data"], desired).await
+        self.sync_fields(target, &["data"], desired, None).await
     }
 
     /// Creates the cluster DNS Service. Every node answers DNS queries on its cluster IP.
@@ -275,12 +277,13 @@ impl BootstrapController {
     }
 
     /// Sets the endpoints of the `kubernetes` Service to the `reachable` servers.
-    async fn reconcile_endpoints(&self, reachable: &[SocketAddr]) -> Result<()> {
+    /// Writes only in `term`: a leader that was cut off takes most other servers for unreachable.
+    async fn reconcile_endpoints(&self, reachable: &[SocketAddr], term: Term) -> Result<()> {
         for desired in self.endpoints_objects(reachable) {
             let target = self
                 .ensure_object(desired.resource, "default", desired.object.clone())
                 .await?;
-            self.sync_fields(target, desired.fields, desired.object)
+            self.sync_fields(target, desired.fields, desired.object, Some(term))
                 .await?;
         }
         Ok(())
@@ -407,6 +410,7 @@ impl BootstrapController {
         target: Target,
         fields: &'static [&'static str],
         desired: Value,
+        fence: Option<Term>,
     ) -> Result<()> {
         let is_in_sync = |live: &Value| {
             fields.iter().all(|field| {
@@ -440,11 +444,16 @@ impl BootstrapController {
             is_internal: false,
             update_fn: Box::new(change),
         };
-        self.ctx
+        let options = WriteOptions {
+            fence,
+            ..server_write_options()
+        };
+        let updated = self
+            .ctx
             .verbs
-            .update(&server_user(), &update, &server_write_options())
-            .await
-            .map(|_| ())
+            .update(&server_user(), &update, &options)
+            .await;
+        updated.map(drop)
     }
 
     /// Returns the ServiceCIDR from which cluster IPs are allocated.

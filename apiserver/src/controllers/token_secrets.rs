@@ -10,7 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use kontiki_base::env::MonoTime;
-use kontiki_base::{Code, Revision};
+use kontiki_base::kv::RangeReq;
+use kontiki_base::{Code, KeyRange, Revision};
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json::{set_at, str_at};
 use kontiki_registry::status::Status;
@@ -25,7 +26,8 @@ use crate::request::options::controller_write_options;
 use crate::request::user::server_user;
 use crate::storage::Target;
 use crate::storage::cache::change::CachedObject;
-use crate::storage::cache::resource::{ResourceCache, Step};
+use crate::storage::cache::resource::{Phase, ResourceCache, Step};
+use crate::storage::cache::{FIRST_PAGE_OBJECTS, key_after};
 use crate::util::env::EnvExt as _;
 use crate::verbs::update::Update;
 
@@ -42,14 +44,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// removed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// The revisions of a Secret and its ServiceAccount when the Secret was last found up to date.
-struct SyncedRevisions {
-    secret: Revision,
-    account: (Bytes, Revision),
-}
+/// A Secret's namespace and name.
+type SecretName = (String, String);
 
-/// All token Secrets by storage key. `None` marks one that needs a sync.
-type TokenSecrets = BTreeMap<Bytes, Option<SyncedRevisions>>;
+/// All token Secrets. One that is up to date has the key and revision of its ServiceAccount.
+type TokenSecrets = BTreeMap<SecretName, Option<(Bytes, Revision)>>;
 
 /// Fills Secrets with service account tokens.
 pub(crate) struct TokenSecretController {
@@ -64,31 +63,54 @@ impl TokenSecretController {
             .map(|plural| self.ctx.storage.builtin_type("", "v1", plural));
         loop {
             if let (Some(secrets), Some(accounts)) = (
-                self.ctx.storage.ensure_cache(&resource_types[0]).await,
+                self.ctx.storage.ensure_changes(&resource_types[0]).await,
                 self.ctx.storage.ensure_cache(&resource_types[1]).await,
-            ) {
-                self.watch_and_sync(&secrets, &accounts).await;
+            ) && let Err(status) = self.watch_and_sync(&secrets, &accounts).await
+            {
+                tracing::warn!(%status, "cannot read the token Secrets; retrying");
             }
             self.ctx.env.sleep(RETRY_DELAY).await;
         }
     }
 
+    /// Finds the token Secrets, in the store if the cache has only the changes. Unlike a list, this
+    /// skips the values that cannot be decoded.
+    async fn find_all(&self, secrets: &ResourceCache) -> Result<TokenSecrets> {
+        let storage = &self.ctx.storage;
+        let prefix = Bytes::from(secrets.resource_type.storage_prefix(None));
+        let unsynced =
+            |secret: Arc<CachedObject>| is_token_secret(&secret).then(|| (name_of(&secret), None));
+        if secrets.phase() == Phase::Ready {
+            let (_, all) = secrets.snapshot(&prefix[..], || storage.watch_cache.applied_revision());
+            return Ok(all.into_iter().filter_map(unsynced).collect());
+        }
+        let mut found = TokenSecrets::new();
+        let mut request = RangeReq::new(KeyRange::prefix(prefix));
+        request.limit = FIRST_PAGE_OBJECTS;
+        loop {
+            let page = storage.kv.range_page(request.clone()).await?;
+            for kv in &page.kvs {
+                found.extend(CachedObject::read(kv).await?.and_then(unsynced));
+                request.range.start = key_after(&kv.key);
+            }
+            if !page.more {
+                return Ok(found);
+            }
+        }
+    }
+
     /// Syncs the token Secrets on every change. Returns when the watch on the Secret cache expires
     /// or terminates.
-    async fn watch_and_sync(&self, secrets: &Arc<ResourceCache>, accounts: &Arc<ResourceCache>) {
+    async fn watch_and_sync(
+        &self,
+        secrets: &Arc<ResourceCache>,
+        accounts: &Arc<ResourceCache>,
+    ) -> Result<()> {
         let applied = || self.ctx.storage.watch_cache.applied_revision();
         let mut secret_changes = secrets.subscribe();
         let mut account_changes = accounts.subscribe();
-        let (_, existing, mut cursor) = secrets.snapshot_with_cursor(
-            secrets.resource_type.storage_prefix(None).as_bytes(),
-            applied,
-        );
-        let mut token_secrets: TokenSecrets = existing
-            .iter()
-            .filter(|secret| is_token_secret(secret))
-            .map(|secret| (secret.key.clone(), None))
-            .collect();
-        drop(existing);
+        let (_, mut cursor) = secrets.cursor_at_end(applied);
+        let mut token_secrets = self.find_all(secrets).await?;
         let mut refused = BTreeMap::new();
         loop {
             match cursor.advance(applied) {
@@ -96,20 +118,20 @@ impl TokenSecretController {
                     for change in changes {
                         match (&change.new, &change.old) {
                             (Some(new), _) if is_token_secret(new) => {
-                                _ = token_secrets.insert(new.key.clone(), None)
+                                _ = token_secrets.insert(name_of(new), None)
                             }
-                            (_, Some(old)) => _ = token_secrets.remove(&old.key),
+                            (_, Some(old)) => _ = token_secrets.remove(&name_of(old)),
                             _ => {}
                         }
                     }
                     continue;
                 }
                 Step::Idle(_) => {}
-                Step::Expired | Step::Terminated => return,
+                Step::Expired | Step::Terminated => return Ok(()),
             }
             let is_leader = self.ctx.storage.kv.status().is_leader;
             let delay = if is_leader {
-                self.sync_all(secrets, accounts, &mut token_secrets, &mut refused)
+                self.sync_all(accounts, &mut token_secrets, &mut refused)
                     .await
             } else {
                 RESYNC_INTERVAL
@@ -129,35 +151,25 @@ impl TokenSecretController {
     /// `refused` has the time of the next attempt for each Secret that admission has refused.
     async fn sync_all(
         &self,
-        secrets: &ResourceCache,
         accounts: &ResourceCache,
         token_secrets: &mut TokenSecrets,
-        refused: &mut BTreeMap<Bytes, MonoTime>,
+        refused: &mut BTreeMap<SecretName, MonoTime>,
     ) -> Duration {
         let now = self.ctx.env.now_mono();
         refused.retain(|_, retry_at| *retry_at > now);
         let waits = refused.values().map(|retry_at| retry_at.since(now));
         let mut delay = waits.fold(RESYNC_INTERVAL, Duration::min);
         for (key, synced) in token_secrets {
-            let Some(secret) = secrets.get(key) else {
-                continue;
-            };
-            let is_unchanged = |s: &SyncedRevisions| {
-                s.secret == secret.revision
-                    && accounts
-                        .get(&s.account.0)
-                        .is_some_and(|a| a.revision == s.account.1)
+            let is_unchanged = |(account, revision): &(Bytes, Revision)| {
+                accounts
+                    .get(account)
+                    .is_some_and(|it| it.revision == *revision)
             };
             if synced.as_ref().is_some_and(is_unchanged) || refused.contains_key(key) {
                 continue;
             }
-            match self.sync_secret(&secret).await {
-                Ok(account) => {
-                    *synced = account.map(|account| SyncedRevisions {
-                        secret: secret.revision,
-                        account,
-                    })
-                }
+            match self.sync_secret(key).await {
+                Ok(account) => *synced = account,
                 Err(status) => {
                     let retry_in = report_failure("serviceaccount_tokens_secret", &status);
                     if is_from_admission(&status) {
@@ -172,19 +184,24 @@ impl TokenSecretController {
 
     /// Syncs one Secret. If it was already up to date, returns the key and revision of its
     /// ServiceAccount.
-    async fn sync_secret(&self, secret: &CachedObject) -> Result<Option<(Bytes, Revision)>> {
-        let secret = secret.value();
-        let text = |path: &[&str]| str_at(&secret, path).to_owned();
-        let [name, namespace, uid] =
-            ["name", "namespace", "uid"].map(|field| text(&["metadata", field]));
+    async fn sync_secret(
+        &self,
+        (namespace, name): &SecretName,
+    ) -> Result<Option<(Bytes, Revision)>> {
         let target = Target::new(
             &self.ctx.storage.builtin_type("", "v1", "secrets"),
-            &namespace,
-            &name,
+            namespace,
+            name,
         );
+        let secret = self.ctx.storage.read_for_write(&target).await?.value;
+        let Some(secret) = secret.filter(|secret| secret["type"] == TOKEN_SECRET_TYPE) else {
+            return Ok(None);
+        };
+        let text = |path: &[&str]| str_at(&secret, path).to_owned();
+        let uid = text(&["metadata", "uid"]);
         let account_target = Target::new(
             &self.ctx.storage.builtin_type("", "v1", "serviceaccounts"),
-            &namespace,
+            namespace,
             &text(&["metadata", "annotations", ACCOUNT_NAME_ANNOTATION]),
         );
         let account = self.ctx.storage.read_for_write(&account_target).await?;
@@ -227,8 +244,8 @@ impl TokenSecretController {
             .desired_data(
                 &secret,
                 LegacyClaims::new(
-                    &namespace,
-                    &name,
+                    namespace,
+                    name,
                     ObjectRef {
                         name: account_target.name.clone(),
                         uid: account_uid.clone(),
@@ -298,6 +315,11 @@ impl TokenSecretController {
             .map(|(key, text)| (key, STANDARD.encode(text)))
             .collect())
     }
+}
+
+fn name_of(secret: &CachedObject) -> SecretName {
+    let (name, namespace) = secret.name_and_parent();
+    (namespace.to_owned(), name.to_owned())
 }
 
 fn is_token_secret(secret: &CachedObject) -> bool {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_base::Code;
+use kontiki_base::{Code, Revision};
 use kontiki_registry::csr::GROUP;
 use kontiki_registry::json::str_at;
 use kontiki_registry::strategy::trust_bundle::RESOURCE;
@@ -36,7 +36,7 @@ pub(crate) async fn run(ctx: ControllerContext) {
 
 async fn reconcile(ctx: &ControllerContext) -> Result<()> {
     reconcile_loop::defer_to_leader(ctx).await;
-    let anchors = trust_anchors(&cached_root_ca(ctx));
+    let anchors = trust_anchors(&root_ca(ctx).await?);
     if anchors.is_empty() {
         return Ok(());
     }
@@ -76,14 +76,14 @@ fn bundle_name(anchors: &str) -> String {
 }
 
 /// Returns the PEM in `kube-root-ca.crt`, which is empty until that has been published.
-fn cached_root_ca(ctx: &ControllerContext) -> String {
+async fn root_ca(ctx: &ControllerContext) -> Result<String> {
     let config_maps = ctx.storage.builtin_type("", "v1", "configmaps");
-    let key = config_maps.storage_key("kube-system", "kube-root-ca.crt");
-    let cache = ctx.storage.watch_cache.get_ready(&config_maps);
-    cache
-        .and_then(|cache| cache.get(key.as_bytes()))
-        .map(|config_map| str_at(&config_map.value(), &["data", "ca.crt"]).to_owned())
-        .unwrap_or_default()
+    let target = Target::new(&config_maps, "kube-system", "kube-root-ca.crt");
+    let config_map = match ctx.storage.get(&target, Some(Revision::ZERO)).await {
+        Err(status) if status.code == Code::NotFound => return Ok(String::new()),
+        found => found?,
+    };
+    Ok(str_at(&config_map.value(), &["data", "ca.crt"]).to_owned())
 }
 
 /// Returns the distinct CA certificates in `text`, in PEM.

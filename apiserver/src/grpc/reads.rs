@@ -13,6 +13,8 @@ use crate::authz::AccessDetails;
 use crate::error::Result;
 use crate::memory;
 use crate::request::options::{WatchRequest, WatchStart};
+use crate::request::user::is_cluster_component;
+use crate::storage::cache::capacity::is_optional;
 use crate::storage::scale::{self, ScalePaths};
 use crate::storage::versions::{bytes_to_serve, to_served_version};
 
@@ -109,7 +111,10 @@ impl GrpcApi {
             .warnings
             .extend(self.deprecation_warnings(&resource_type));
         self.verbs.check_list_revision(user, "list", &list).await?;
-        let (page, rest) = match self.verbs.needs_pages(&list) {
+        // A server's controllers keep all objects of such a resource, so it would run out of memory.
+        let is_kept =
+            is_cluster_component(user) && !is_optional(&resource_type.storage_prefix(None));
+        let (page, rest) = match self.verbs.needs_pages(&list) && !is_kept {
             true => Box::pin(self.verbs.list_in_pages(&list)).await?,
             false => (self.verbs.list(&list).await?, None),
         };

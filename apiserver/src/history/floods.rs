@@ -15,7 +15,7 @@ const WINDOW: Duration = Duration::from_secs(15);
 /// Less than this in one window is never a flood.
 const MIN_FLOOD_BYTES: u64 = 4 << 20;
 /// A bulk update or deletion changes each object fewer times than this, and an undo needs it.
-const MIN_CHANGES_PER_OBJECT: usize = 8;
+pub(super) const MIN_CHANGES_PER_OBJECT: usize = 8;
 
 /// What was stored of one collection in the current window.
 #[derive(Default)]

@@ -1,10 +1,11 @@
 //! How much history is kept, and which batches are dropped to stay within that.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use prost::Message as _;
 
+use super::floods::MIN_CHANGES_PER_OBJECT;
 use super::layout::{BatchIndex, Class, Collection, Horizon};
 
 /// The approximate cost of a segment's key and index entry. It also bounds the number of batches.
@@ -14,6 +15,10 @@ const MAX_DROPPED_BATCHES: usize = 32;
 /// While the history is full, a namespace with more than this part of it loses its changes first.
 /// It also bounds the deletion that an undo can then restore.
 const NAMESPACE_SHARE_DIVISOR: u64 = 2;
+/// The same for a collection in which the same objects change again and again.
+const LOOP_SHARE_DIVISOR: u64 = 8;
+/// A collection with more changed objects than this is not taken for a loop.
+const MAX_LOOP_OBJECTS: usize = 256;
 
 /// How much object history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +65,17 @@ struct OwnSegments {
     /// The batch and the size of each, oldest first.
     segments: VecDeque<(i64, u64)>,
     bytes: u64,
+    /// The hashes of the names in all segments so far, up to one more than [`MAX_LOOP_OBJECTS`].
+    names: BTreeSet<u32>,
+    /// How often a segment has had one of the names.
+    mentions: usize,
+}
+
+impl OwnSegments {
+    fn is_loop(&self) -> bool {
+        (1..=MAX_LOOP_OBJECTS).contains(&self.names.len())
+            && self.mentions >= MIN_CHANGES_PER_OBJECT * self.names.len()
+    }
 }
 
 /// The stored batches of both classes, oldest first.
@@ -89,6 +105,12 @@ impl Inventory {
             let position = own.segments.partition_point(|(at, _)| *at < index.revision);
             own.segments.insert(position, (index.revision, bytes));
             own.bytes += bytes;
+            own.mentions += segment.names.len();
+            for name in &segment.names {
+                if own.names.len() <= MAX_LOOP_OBJECTS {
+                    own.names.insert(*name);
+                }
+            }
         }
     }
 
@@ -139,31 +161,37 @@ impl Inventory {
         }
     }
 
-    /// Returns the collection that must lose its oldest changes before any whole batch is dropped:
-    /// the largest one of the largest namespace, if that has more than its share.
-    pub(super) fn next_to_evict(&self, settings: &HistorySettings) -> Option<(Class, Collection)> {
-        let class = self.too_large(settings)?;
+    /// Returns the collections that exceed their share, or whose namespace does.
+    fn over_share(&self, class: Class) -> impl Iterator<Item = (&Collection, &OwnSegments)> {
         let collections = &self.collections[class as usize];
+        let total = self.bytes[class as usize];
         let mut namespaces = BTreeMap::<&str, u64>::new();
         for (collection, own) in collections {
             *namespaces.entry(&collection.namespace).or_default() += own.bytes;
         }
-        let (namespace, bytes) = namespaces.into_iter().max_by_key(|(_, bytes)| *bytes)?;
-        let of_namespace = collections.iter().filter(|(c, _)| c.namespace == namespace);
-        let (largest, _) = of_namespace.max_by_key(|(_, own)| own.bytes)?;
-        (bytes > self.bytes[class as usize] / NAMESPACE_SHARE_DIVISOR)
-            .then(|| (class, largest.clone()))
+        collections.iter().filter(move |(collection, own)| {
+            namespaces[collection.namespace.as_str()] > total / NAMESPACE_SHARE_DIVISOR
+                || (own.is_loop() && own.bytes > total / LOOP_SHARE_DIVISOR)
+        })
     }
 
-    /// Removes a collection's oldest segment while it is the next to evict, and returns its batch.
+    /// Returns the collection that must lose its oldest changes before any whole batch is dropped.
+    pub(super) fn next_to_evict(&self, settings: &HistorySettings) -> Option<(Class, Collection)> {
+        let class = self.too_large(settings)?;
+        let (largest, _) = self.over_share(class).max_by_key(|(_, own)| own.bytes)?;
+        Some((class, largest.clone()))
+    }
+
+    /// Removes a collection's oldest segment while the history is too large and the collection is
+    /// over its share, and returns the segment's batch.
     pub(super) fn evict_oldest(
         &mut self,
         settings: &HistorySettings,
         class: Class,
         collection: &Collection,
     ) -> Option<StoredBatch> {
-        self.next_to_evict(settings)
-            .filter(|next| (next.0, &next.1) == (class, collection))?;
+        self.too_large(settings).filter(|it| *it == class)?;
+        self.over_share(class).find(|(it, _)| *it == collection)?;
         let collections = &mut self.collections[class as usize];
         let own = collections.get_mut(collection)?;
         let (revision, bytes) = own.segments.pop_front()?;
@@ -221,6 +249,7 @@ impl Inventory {
 
 #[cfg(test)]
 mod tests {
+    use super::super::layout::SegmentIndex;
     use super::*;
 
     const SETTINGS: HistorySettings = HistorySettings {
@@ -295,6 +324,48 @@ mod tests {
                 .count()
         };
         assert_eq!([evicted(5), evicted(10), evicted(12)], [0, 0, 4]);
+    }
+
+    /// Returns 90 batches, which take turns in having a segment of each of these collections.
+    /// `name` gives the hash of the changed object in each batch.
+    fn inventory_of(collections: &[(&str, &str)], name: fn(u32) -> u32) -> Inventory {
+        let mut inventory = Inventory::default();
+        for (revision, (namespace, plural)) in (0..90).zip(collections.iter().cycle()) {
+            let mut segment = SegmentIndex {
+                names: vec![name(revision)],
+                namespace: Some((*namespace).into()),
+                ..SegmentIndex::default()
+            };
+            segment.resource.plural = (*plural).into();
+            let index = BatchIndex {
+                revision: revision.into(),
+                segments: vec![segment],
+                ..BatchIndex::default()
+            };
+            inventory.push(Class::Regular, StoredBatch::of(&index));
+            inventory.add_segments(Class::Regular, &index);
+        }
+        inventory
+    }
+
+    #[test]
+    fn loops_in_several_namespaces_lose_their_changes_early_and_bulk_changes_do_not() {
+        let collections = ["a", "b", "c"].map(|namespace| (namespace, "secrets"));
+        let evicts = |name| {
+            inventory_of(&collections, name)
+                .next_to_evict(&SETTINGS)
+                .is_some()
+        };
+        assert!(evicts(|_| 1));
+        assert!(!evicts(|revision| revision));
+    }
+
+    #[test]
+    fn equal_collections_do_not_take_turns_within_one_transaction() {
+        let mut inventory = inventory_of(&[("a", "secrets"), ("a", "pods")], |revision| revision);
+        let (class, collection) = inventory.next_to_evict(&SETTINGS).unwrap();
+        let evicted = std::iter::from_fn(|| inventory.evict_oldest(&SETTINGS, class, &collection));
+        assert_eq!(evicted.count(), 45);
     }
 
     #[test]

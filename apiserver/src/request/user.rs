@@ -29,3 +29,9 @@ pub(crate) fn server_user() -> User {
         ..User::default()
     }
 }
+
+/// Returns whether the user is a server or a node, whose status updates must always be possible.
+pub(crate) fn is_cluster_component(user: &User) -> bool {
+    let is_server = user.name.starts_with("kontiki:") || user.name.starts_with("system:");
+    user.node_name().is_some() || (is_server && user.in_group("system:masters"))
+}

@@ -23,6 +23,7 @@ use crate::error::Result;
 use crate::memory::allowance::Growth;
 use crate::memory::objects;
 use crate::request::options::WriteOptions;
+use crate::request::user::is_cluster_component;
 use crate::storage::Target;
 use crate::storage::cache::capacity::Share;
 use crate::storage::get::LiveObject;
@@ -92,12 +93,6 @@ impl<'a> DerivedUpdate<'a> {
             update: Update::internal(target, update_fn),
         }
     }
-}
-
-/// Returns whether the user is a server or a node, whose status updates must always be possible.
-pub(super) fn is_cluster_component(user: &User) -> bool {
-    let is_server = user.name.starts_with("kontiki:") || user.name.starts_with("system:");
-    user.node_name().is_some() || (is_server && user.in_group("system:masters"))
 }
 
 impl Verbs {

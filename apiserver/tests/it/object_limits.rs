@@ -59,10 +59,10 @@ fn restore(server: &Server, plural: &str, kind: &str) -> Vec<String> {
     names
 }
 
-async fn wait_until_oversized(server: &Server) {
-    until("the ConfigMaps are dropped from the cache", || {
+async fn wait_until_oversized(server: &Server, plural: &str) {
+    until("the objects are dropped from the cache", || {
         let problem = server.handle.object_memory_problem();
-        problem.is_some_and(|problem| problem.description.contains("cache configmaps"))
+        problem.is_some_and(|problem| problem.description.contains(&format!("cache {plural}")))
             && server.handle.memory_usage().object_bytes < 2 * MIB
     })
     .await;
@@ -163,7 +163,7 @@ async fn oversized_resource_is_listed_and_deleted_in_pages() {
     let server = Server::start().await;
     with_limits(&server, async {
         let all = restore(&server, "configmaps", "ConfigMap");
-        wait_until_oversized(&server).await;
+        wait_until_oversized(&server, "configmaps").await;
         assert_eq!(names(&server.get(CONFIG_MAPS).await.1), all);
         let protobuf = [("accept", "application/vnd.kubernetes.protobuf")];
         let (_, _, body) = server.send(Method::GET, CONFIG_MAPS, &protobuf, "").await;
@@ -199,11 +199,42 @@ async fn oversized_resource_is_listed_and_deleted_in_pages() {
 }
 
 #[tokio::test]
+async fn token_secrets_are_filled_while_secrets_do_not_fit() {
+    let server = Server::start().await;
+    let account = json!({"metadata": {"name": "robot"}});
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    server.must_create(accounts, account).await;
+    let restore_token_secret = |name: &str| {
+        let annotations = json!({"kubernetes.io/service-account.name": "robot"});
+        let metadata = json!({"name": name, "namespace": "default", "annotations": annotations});
+        let mut secret = json!({"kind": "Secret", "apiVersion": "v1", "metadata": metadata});
+        secret["metadata"]["uid"] = name.into();
+        secret["type"] = "kubernetes.io/service-account-token".into();
+        server.put_in_store(&format!("/registry/secrets/default/{name}"), &secret);
+    };
+    with_limits(&server, async {
+        // It stays empty until the CA is published, and is on the last page.
+        restore_token_secret("x-listed");
+        restore(&server, "secrets", "Secret");
+        wait_until_oversized(&server, "secrets").await;
+        restore_token_secret("y-watched");
+        let root_ca = json!({"metadata": {"name": "kube-root-ca.crt"}, "data": {"ca.crt": "ca"}});
+        server.must_create(CONFIG_MAPS, root_ca).await;
+        for name in ["x-listed", "y-watched"] {
+            let path = format!("/api/v1/namespaces/default/secrets/{name}");
+            let has_token = |_, secret: &Value| secret["data"]["token"].as_str().is_some();
+            server.wait_for_object(&path, has_token).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn oversized_resource_is_watched() {
     let server = Server::start().await;
     with_limits(&server, async {
         let all = restore(&server, "configmaps", "ConfigMap");
-        wait_until_oversized(&server).await;
+        wait_until_oversized(&server, "configmaps").await;
         let before = rv(&server.get(&format!("{CONFIG_MAPS}?limit=1")).await.1);
         let path = format!("{CONFIG_MAPS}?watch=true&labelSelector=a=1");
         let mut watch = server.watch(&path).await;

@@ -86,7 +86,9 @@ struct Resource {
 impl Resource {
     /// Takes over from the last plan, and returns whether objects are being deleted in bulk.
     fn is_shrinking(&mut self, previous: &Self, now: MonoTime) -> bool {
-        let (mut bytes, mut shrunk_at) = previous.smallest.unwrap_or((previous.stored_bytes, None));
+        // A resource can become oversized before the census has counted it.
+        let smallest = previous.smallest.filter(|(bytes, _)| *bytes > 0);
+        let (mut bytes, mut shrunk_at) = smallest.unwrap_or((previous.stored_bytes, None));
         if self.stored_bytes + MIN_SHRINKAGE_BYTES <= bytes {
             (bytes, shrunk_at) = (self.stored_bytes, Some(now));
         }
@@ -111,7 +113,7 @@ pub(super) struct Capacity {
 }
 
 /// Returns whether the server works without the cache of this resource.
-pub(super) fn is_optional(prefix: &str) -> bool {
+pub(crate) fn is_optional(prefix: &str) -> bool {
     ["/registry/configmaps/", "/registry/secrets/", EVENTS_PREFIX].contains(&prefix)
         || !census::is_built_in(prefix)
 }
@@ -275,7 +277,7 @@ impl Capacity {
         let is_system = matches!(namespace, "kube-system" | "kube-node-lease")
             || prefix == "/registry/minions/";
         let name = display_name(prefix);
-        let cause = if is_system && owned < limits.write_bytes / 4 {
+        let cause = if is_system && owned < limits.cache_bytes / 4 {
             return Ok(());
         } else if is_oversized {
             let needed = self.needed_bytes(prefix) >> 20;
