@@ -148,7 +148,8 @@ impl<'a> Controller<'a> {
 
     async fn keep_pod_routes(&self) {
         if self.has_own_network() {
-            PodRoutes::default()
+            PodRoutes::load(&self.config.data_dir)
+                .await
                 .run(&self.config.env, self.own_cidrs.subscribe())
                 .await;
         }

@@ -1,6 +1,7 @@
 //! Restores the routes to the node's own pods. The CNI plugin adds each of them only once.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,20 +9,51 @@ use anyhow::{Context as _, Result};
 use kontiki_base::env::Env;
 use kontiki_machinery::cidr::IpNet;
 use nix::libc::{ENETDOWN, ENODEV};
+use nix::net::if_::{if_indextoname, if_nametoindex};
 use tokio::sync::watch;
 
 use super::routes::ROUTE_PROTOCOL;
 use crate::host::changes::{Change, HostChanges};
+use crate::host::checkpoint;
 use crate::host::netlink::{Netlink, NextHop, Route};
 
 /// How often the routes are checked without a change, also after a failure.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The device of each pod address that has had a route.
-#[derive(Debug, Default)]
-pub(super) struct PodRoutes(BTreeMap<IpNet, u32>);
+#[derive(Debug)]
+pub(super) struct PodRoutes {
+    /// The device of each pod address that has had a route.
+    devices: BTreeMap<IpNet, u32>,
+    /// Keeps them for the next agent, because a route can be deleted while none runs.
+    file: PathBuf,
+}
 
 impl PodRoutes {
+    /// Starts with the pods of an earlier agent whose devices still exist.
+    pub(super) async fn load(data_dir: &Path) -> Self {
+        let file = data_dir.join("pod-routes.json");
+        let saved = checkpoint::load::<BTreeMap<String, String>>(&file).await;
+        let saved = saved.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the saved routes to pods");
+            None
+        });
+        // Unlike its index, the random name of a pod's device is not used again after a reboot.
+        let devices = saved.into_iter().flatten().filter_map(|(pod, name)| {
+            Some((pod.parse().ok()?, if_nametoindex(name.as_str()).ok()?))
+        });
+        let devices = devices.collect();
+        Self { devices, file }
+    }
+
+    async fn save(&self) -> Result<()> {
+        let names = self.devices.iter().filter_map(|(pod, device)| {
+            let name = if_indextoname(*device).ok()?;
+            Some((pod.to_string(), name.into_string().ok()?))
+        });
+        let saved = checkpoint::save(&self.file, &BTreeMap::from_iter(names)).await;
+        saved.context("cannot save the routes to pods")
+    }
+
     /// Runs until `own_cidrs` is closed. There are none if the routes belong to another CNI plugin.
     pub(super) async fn run(
         mut self,
@@ -31,7 +63,8 @@ impl PodRoutes {
         let is_relevant = |change: &Change| !matches!(change, Change::AddressAdded(_));
         let mut host = HostChanges::subscribe(env, is_relevant);
         loop {
-            let cidrs = own_cidrs.borrow_and_update().clone().unwrap_or_default();
+            let known = own_cidrs.borrow_and_update().clone();
+            let cidrs = known.unwrap_or_else(|| self.devices.keys().copied().collect());
             if !cidrs.is_empty()
                 && let Err(error) = self.restore(&cidrs).await
             {
@@ -56,10 +89,10 @@ impl PodRoutes {
         let netlink = Netlink::connect().context("cannot open a netlink socket")?;
         let present = netlink.routes().await.context("cannot list the routes")?;
         let to_pods = present.iter().filter_map(|route| to_pod(route, pod_cidrs));
-        let previous = std::mem::replace(&mut self.0, to_pods.collect());
+        let previous = std::mem::replace(&mut self.devices, to_pods.collect());
         let mut outcome = Ok(());
-        for (pod, device) in previous {
-            if self.0.contains_key(&pod) {
+        for (&pod, &device) in &previous {
+            if self.devices.contains_key(&pod) {
                 continue;
             }
             let next_hop = NextHop::Device(device);
@@ -73,7 +106,10 @@ impl PodRoutes {
                     outcome = Err(error).context(format!("cannot restore the route to {pod}"));
                 }
             }
-            self.0.insert(pod, device);
+            self.devices.insert(pod, device);
+        }
+        if self.devices != previous {
+            self.save().await?;
         }
         outcome
     }
@@ -100,11 +136,13 @@ mod tests {
         if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
             return kontiki_skip::skip("needs root");
         }
-        let mut routes = PodRoutes::default();
-        let mut routes_after = async |commands: &str| {
+        let dir = tempfile::tempdir().unwrap();
+        // Each pass is that of a new agent.
+        let routes_after = async |commands: &str| {
             command::run("ip", &["-batch", "-"], commands)
                 .await
                 .unwrap();
+            let mut routes = PodRoutes::load(dir.path()).await;
             let pod_cidrs = ["10.244.1.0/24".parse().unwrap()];
             routes.restore(&pod_cidrs).await.unwrap();
             let listed = command::run("ip", &["route", "show"], "").await.unwrap();
@@ -117,7 +155,7 @@ mod tests {
         assert_eq!(routes_after("link set v0 down\n").await, "");
         assert_eq!(routes_after("link set v0 up\n").await, "10.244.1.5");
         assert_eq!(routes_after("link delete v0\n").await, "");
-        assert!(routes.0.is_empty());
+        assert!(PodRoutes::load(dir.path()).await.devices.is_empty());
     }
 
     #[tokio::test]
@@ -138,7 +176,8 @@ mod tests {
             kontiki_wait::eventually("the route is restored", is_back).await;
         };
         ip("link set lo up\nroute add 10.244.1.4 dev lo\n").await;
-        let mut routes = PodRoutes::default();
+        let dir = tempfile::tempdir().unwrap();
+        let mut routes = PodRoutes::load(dir.path()).await;
         routes.restore(&cidrs).await.unwrap();
         let test = async {
             ip(
