@@ -221,6 +221,12 @@ catalogue! {
     "M141" "src/server/src/fitness/local.rs" "a server steps aside for a webhook that no request needs", "Kontiki 0.4.0" => "liveness-needless-move" | "liveness-needless-election";
     "M142" "src/server/src/fitness/self_check.rs" "a server whose disk hangs keeps its clients", "Kontiki 0.4.0" => "liveness-clients";
     "M143" "src/server/src/fitness/judge.rs" "a server without a leader keeps its clients if the others miss a peer", "two servers and a witness" => "liveness-clients";
+    "M144" "store/src/raft/node/handler.rs" "the snapshot of a frozen leader keeps that of the next one waiting", "Kontiki 0.4.0" => "liveness-progress";
+    "M145" "store/src/raft/leadership/campaign.rs" "a nominee keeps leading until its lease has expired", "Raft's election restriction" => "liveness-progress";
+    "M146" "store/src/raft/leadership/campaign.rs" "a member that cannot replicate keeps interrupting one that can", "links with a wrong MTU" => "liveness-progress";
+    "M147" "store/src/raft/leadership/nomination.rs" "two nominees split the votes of one term", "Raft's election restriction" => "liveness-progress";
+    "M148" "store/src/raft/leadership/transfer.rs" "leadership is transferred to a member whose log is behind", "Kontiki 0.4.0" => "liveness-progress" | "liveness-needless-election";
+    "M149" "src/server/src/fitness/judge.rs" "a leader with a slow disk gives way to a server that hands back", "Kontiki 0.4.0" => "liveness-needless-election" | "liveness-needless-move";
 }
 
 #[cfg(test)]

@@ -151,11 +151,7 @@ pub(super) fn is_sound(
         let is_seen = link_works(conditions, leader, server) && observers.count() * 2 > members;
         is_seen && (all_fail || !fails_admission(conditions, server))
     };
-    // A server notices a changed policy only with its next probe.
-    let is_policy_known =
-        before.needs_webhook == now.needs_webhook || !before.machines[server].misses_webhook;
     witness != Some(server)
-        && is_policy_known
         && must_stay(before, now, server)
         && is_sound_under(before)
         && is_sound_under(now)

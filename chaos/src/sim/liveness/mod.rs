@@ -9,6 +9,8 @@
 //! - `phase`: holds one set of conditions, and compares what happens with the expectation.
 //! - `testbed`: the members, to which conditions are applied.
 //! - `writers`, `servers`: what runs beside each member.
+//! - `simulate`: starts a cluster for a run.
+//! - `scenarios`: fixed conditions, which are the first seeds.
 //! - `run`: one run from a seed to its verdict.
 //! - [`cli`]: runs many seeds.
 
@@ -17,10 +19,10 @@ mod conditions;
 mod expectation;
 mod phase;
 mod run;
+mod scenarios;
 mod servers;
+mod simulate;
 mod testbed;
-#[cfg(test)]
-mod tests;
 mod writers;
 
 pub(crate) use conditions::{Conditions, LinkFault, Process, SMALL_PACKET_BYTES};

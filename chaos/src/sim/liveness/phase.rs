@@ -25,6 +25,10 @@ type Failure = (&'static str, String);
 /// Applies `conditions` for a fixed time, and demands nothing.
 pub(super) async fn hold(testbed: &mut Testbed, conditions: Conditions, time: Duration) {
     testbed.apply(conditions).await;
+    wait(testbed, time).await;
+}
+
+pub(super) async fn wait(testbed: &mut Testbed, time: Duration) {
     let end = Instant::now() + time;
     while Instant::now() < end {
         testbed.step().await;

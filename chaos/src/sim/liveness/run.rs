@@ -1,21 +1,15 @@
 //! One run: a healthy start, several drawn conditions, and a healthy end.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 
 use super::conditions::{CLUSTER_SIZES, Conditions};
 use super::expectation::{can_progress, is_erratic};
-use super::phase;
-use super::testbed::{Layout, Testbed};
-use crate::check::Violation;
-use crate::sim::run::on_sim_thread;
+use super::simulate::simulate;
+use super::testbed::Layout;
+use super::{phase, scenarios};
 use crate::sim::runtime::rng::RngStream;
-use crate::sim::runtime::trace::Trace;
-use crate::sim::schedule::workload::Workload;
-use crate::sim::schedule::{Knobs, random_knobs};
 use crate::sim::seed_runs::SeedOutcome;
 
 const LAYOUTS: [Layout; 3] = [Layout::Stores, Layout::Servers, Layout::ServersAndWitness];
@@ -33,45 +27,6 @@ pub struct Measurements {
     pub impossible: u64,
 }
 
-/// Runs `scenario` on a cluster that has settled.
-pub(super) fn simulate<T: Send + 'static>(
-    seed: u64,
-    members: u8,
-    layout: Layout,
-    scenario: impl AsyncFnOnce(&mut Testbed) -> Result<T, Box<Violation>> + Send + 'static,
-) -> Result<(SeedOutcome, Option<T>)> {
-    let simulation = async move |scratch| {
-        let mut rng = RngStream::new(seed, "liveness-cluster", 0);
-        let knobs = Knobs {
-            members,
-            busy_us: 0,
-            workloads: vec![Workload::Addresses].into(),
-            ..random_knobs(&mut rng)
-        };
-        let trace = Arc::new(Trace::new(false));
-        let mut testbed = Testbed::start(seed, knobs, layout, Arc::clone(&trace), scratch);
-        let healthy = Conditions::healthy(members.into());
-        let result = match phase::settle(&mut testbed, healthy, false).await {
-            Ok(_) => scenario(&mut testbed).await,
-            Err(violation) => Err(violation),
-        };
-        let mut violations = testbed.cluster.oracle.violations();
-        let value = result.map_err(|it| violations.push(*it)).ok();
-        let outcome = SeedOutcome {
-            violation: violations.into_iter().next(),
-            faults: BTreeMap::new(),
-            simulated: Duration::from_nanos(trace.now()),
-            trace: trace.recent_lines(),
-        };
-        let all = testbed.cluster.occupied_hosts();
-        testbed.cluster.kill_members(&all, None).await;
-        (outcome, value)
-    };
-    let ((mut outcome, value), failures) = on_sim_thread(seed, simulation)?;
-    outcome.violation = failures.into_iter().next().or(outcome.violation);
-    Ok((outcome, value))
-}
-
 /// Draws conditions with at least one fault, under which a cluster that n0 leads can go on.
 pub(crate) fn draw_with_progress(seed: u64) -> Conditions {
     let mut rng = RngStream::new(seed, "liveness-scenario", 0);
@@ -84,25 +39,27 @@ pub(crate) fn draw_with_progress(seed: u64) -> Conditions {
     }
 }
 
-/// Runs one seed.
+/// Runs one seed. The first seeds are the fixed scenarios.
 ///
 /// # Errors
 /// Fails if the host cannot provide what the run needs.
 pub fn run(seed: u64) -> Result<(SeedOutcome, Measurements)> {
+    if let Some(scenario) = usize::try_from(seed)
+        .ok()
+        .and_then(|n| scenarios::ALL.get(n))
+    {
+        return Ok((scenario()?, Measurements::default()));
+    }
     let mut rng = RngStream::new(seed, "liveness-conditions", 0);
     let members = *rng.pick(&CLUSTER_SIZES);
     let layout = *rng.pick(&LAYOUTS);
-    let (mut outcome, value) = simulate(seed, members, layout, async move |testbed| {
-        let mut faults = BTreeMap::new();
+    let (outcome, measured) = simulate(seed, members, layout, async move |testbed| {
         let mut measured = Measurements::default();
         let mut is_settled = true;
         for _ in 0..DRAWS {
             let mut conditions = Conditions::draw(&mut rng, members.into(), testbed.leader.0);
             if layout != Layout::Stores {
                 conditions.draw_webhook(&mut rng);
-            }
-            for kind in conditions.faults() {
-                *faults.entry(kind).or_default() += 1;
             }
             let was_settled = std::mem::take(&mut is_settled);
             if rng.chance(BRIEF_PPM) {
@@ -119,9 +76,24 @@ pub fn run(seed: u64) -> Result<(SeedOutcome, Measurements)> {
             }
         }
         phase::settle(testbed, Conditions::healthy(members.into()), is_settled).await?;
-        Ok((faults, measured))
+        Ok(measured)
     })?;
-    let (faults, measured) = value.unwrap_or_default();
-    outcome.faults = faults;
-    Ok((outcome, measured))
+    Ok((outcome, measured.unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drawn_conditions_stop_no_cluster_that_could_go_on() {
+        let mut outages = 0;
+        for seed in 100..103 {
+            let (outcome, measured) = run(seed).unwrap();
+            let trace = outcome.trace.join("\n");
+            assert_eq!(outcome.violation, None, "seed {seed}:\n{trace}");
+            outages += measured.outages.len();
+        }
+        assert!(outages > 0);
+    }
 }

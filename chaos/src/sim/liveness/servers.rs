@@ -21,7 +21,7 @@ use crate::sim::cluster::SimCluster;
 use crate::sim::kube::api_client::{server_address, server_url};
 use crate::sim::kube::platform::SimPlatform;
 use crate::sim::kube::server::start_monitor;
-use crate::sim::runtime::trace::NodeId;
+use crate::sim::runtime::trace::{NodeId, Trace, TraceEvent};
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,14 +34,20 @@ pub(super) struct Servers {
     conditions: watch::Receiver<Conditions>,
     /// The endpoints of the `kubernetes` Service, as last written to the store.
     endpoints: Arc<Mutex<Vec<usize>>>,
+    trace: Arc<Trace>,
 }
 
 impl Servers {
-    pub(super) fn new(witness: Option<usize>, conditions: watch::Receiver<Conditions>) -> Self {
+    pub(super) fn new(
+        witness: Option<usize>,
+        conditions: watch::Receiver<Conditions>,
+        trace: Arc<Trace>,
+    ) -> Self {
         Self {
             witness,
             conditions,
             endpoints: Arc::default(),
+            trace,
         }
     }
 
@@ -95,7 +101,8 @@ impl Servers {
         let addresses = Vec::from_iter(nodes.iter().copied().map(server_address));
         loop {
             sleep(PUBLISH_INTERVAL).await;
-            if !kv.status().is_leader {
+            let status = kv.status();
+            if !status.is_leader {
                 continue;
             }
             let platform = &platform;
@@ -109,7 +116,11 @@ impl Servers {
             let listed = nodes.iter().copied();
             let listed = listed.filter(|node| selected.contains(&server_address(*node)));
             let listed = Vec::from_iter(listed.map(usize::from));
-            if listed != self.endpoints() && writers::write(&*kv).await {
+            let unfit = verdict.borrow().describe_unfit();
+            if listed != self.endpoints() && writers::write(&*kv, Some(status.term)).await {
+                let line = format_args!("lists {listed:?}; unfit: {unfit:?}");
+                self.trace
+                    .log(platform.process.node(), TraceEvent::Note, 0, 0, line);
                 *self.endpoints.lock() = listed;
             }
         }

@@ -1,6 +1,6 @@
 //! Simulated members, with their writers and perhaps their servers, to which conditions are applied.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +49,8 @@ pub(super) struct Testbed {
     pub(super) writers: Writers,
     pub(super) servers: Option<Servers>,
     pub(super) routing: Routing,
+    /// How often each kind of fault has been applied.
+    pub(super) faults: BTreeMap<&'static str, u64>,
     /// The members whose current process has its writer and its server.
     started: BTreeSet<usize>,
 }
@@ -68,7 +70,7 @@ impl Testbed {
         (0..members).for_each(|n| cluster.start_member(n));
         let conditions = watch::Sender::new(Conditions::healthy(members));
         let witness = (layout == Layout::ServersAndWitness).then_some(0);
-        let servers = Servers::new(witness, conditions.subscribe());
+        let servers = Servers::new(witness, conditions.subscribe(), Arc::clone(&cluster.trace));
         Self {
             conditions,
             cluster,
@@ -77,6 +79,7 @@ impl Testbed {
             writers: Writers::new(members),
             servers: (layout != Layout::Stores).then_some(servers),
             routing: Routing::default(),
+            faults: BTreeMap::new(),
             started: BTreeSet::new(),
         }
     }
@@ -93,6 +96,9 @@ impl Testbed {
     /// Replaces the conditions, and returns the previous ones.
     pub(super) async fn apply(&mut self, conditions: Conditions) -> Conditions {
         self.note(format_args!("{conditions}"));
+        for kind in conditions.faults() {
+            *self.faults.entry(kind).or_default() += 1;
+        }
         self.apply_links(&conditions);
         for (n, machine) in conditions.machines.iter().enumerate() {
             if let Process::Killed | Process::PoweredOff = machine.process {

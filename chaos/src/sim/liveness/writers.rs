@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_base::ids::Term;
 use kontiki_base::kv::{Kv, Op, PutReq, Txn};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -31,7 +32,7 @@ impl Writers {
 
     pub(super) async fn write_forever(self, member: usize, kv: Arc<dyn Kv>) {
         loop {
-            if write(&*kv).await {
+            if write(&*kv, None).await {
                 self.0.lock()[member] = Instant::now();
             }
             tokio::time::sleep(WRITE_INTERVAL).await;
@@ -40,7 +41,7 @@ impl Writers {
 }
 
 /// Writes a value that needs a large packet, and returns whether that has succeeded.
-pub(super) async fn write(kv: &dyn Kv) -> bool {
+pub(super) async fn write(kv: &dyn Kv, fence: Option<Term>) -> bool {
     let put = Op::Put(PutReq {
         key: Bytes::from_static(b"key"),
         value: Bytes::from_static(&VALUE),
@@ -50,5 +51,5 @@ pub(super) async fn write(kv: &dyn Kv) -> bool {
         success: vec![put],
         ..Txn::default()
     };
-    kv.txn(txn, None).await.is_ok()
+    kv.txn(txn, fence).await.is_ok()
 }

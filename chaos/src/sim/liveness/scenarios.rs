@@ -1,0 +1,427 @@
+//! Fixed conditions for the known causes of outages, which drawn conditions meet too rarely.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kontiki_experiment::fault::Port;
+use tokio::time::Instant;
+
+use super::conditions::{Conditions, LinkFault, Process};
+use super::phase::{hold, settle, wait};
+use super::simulate::simulate;
+use super::testbed::{Layout, Testbed};
+use crate::check::Violation;
+use crate::sim::seed_runs::SeedOutcome;
+
+type Checked = Result<(), Box<Violation>>;
+
+/// Defines [`ALL`], and a test for each scenario.
+macro_rules! scenarios {
+    ($($members:literal $layout:ident: $name:ident,)*) => {
+        pub(super) const ALL: &[fn() -> anyhow::Result<SeedOutcome>] = &[$(|| {
+            let (outcome, _) = simulate(1, $members, Layout::$layout, async |testbed| {
+                testbed.note(format_args!(stringify!($name)));
+                $name(testbed).await
+            })?;
+            Ok(outcome)
+        }),*];
+
+        #[cfg(test)]
+        mod tests {
+            use super::{Layout, simulate};
+
+            $(#[test]
+            fn $name() {
+                let (outcome, _) = simulate(1, $members, Layout::$layout, super::$name).unwrap();
+                assert_eq!(outcome.violation, None, "{}", outcome.trace.join("\n"));
+            })*
+        }
+    };
+}
+
+scenarios! {
+    3 Stores: leader_stays_if_no_majority_has_faster_disks,
+    3 Stores: slow_disks_elect_a_leader_in_one_term,
+    7 Stores: candidates_that_need_a_slow_voter_do_not_outrun_it,
+    5 Stores: member_that_cannot_replicate_does_not_outrun_slow_voters,
+    3 Stores: long_stall_during_an_election_is_forgotten,
+    3 Stores: brief_stall_of_the_leaders_disk_causes_no_election,
+    5 Stores: leader_without_a_quorum_releases_its_followers,
+    5 Stores: only_member_with_links_becomes_the_leader,
+    5 Stores: only_member_with_links_leads_although_its_log_is_behind,
+    5 Stores: hub_nominates_one_member_per_term,
+    5 Stores: slow_hub_gets_the_log_from_a_member_that_cannot_commit,
+    3 Stores: snapshot_from_a_frozen_leader_does_not_hold_up_the_next,
+    3 Stores: move_leader_refuses_a_member_that_gets_no_entries,
+    3 Stores: leader_that_can_send_only_small_packets_gives_way,
+    3 Stores: leader_whose_quorum_needs_a_lossy_link_gives_way,
+    5 Stores: leader_whose_quorum_has_a_hung_disk_gives_way,
+    3 Servers: server_that_cannot_send_large_packets_to_the_leader_gets_no_clients,
+    3 Servers: server_whose_disk_hangs_gets_no_clients,
+    3 Servers: frozen_server_gets_no_clients,
+    3 Servers: optional_webhook_moves_no_clients,
+    3 Servers: holder_that_can_only_be_called_keeps_the_floating_address,
+    3 Servers: leader_is_not_blamed_for_one_blocked_api_probe,
+    3 Servers: only_server_with_the_webhook_leads_although_its_disk_is_slow,
+    3 ServersAndWitness: server_that_the_leader_cannot_call_gets_no_clients,
+    3 ServersAndWitness: witness_with_the_latest_entries_leads_and_hands_over,
+}
+
+fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
+    match is_met {
+        true => Ok(()),
+        false => Err(Box::new(Violation::new(check, what.into()))),
+    }
+}
+
+fn ensure_shorter(outage: Duration, limit_ms: u64) -> Checked {
+    let limit = Duration::from_millis(limit_ms);
+    let what = format!("no write has succeeded for {outage:?}, and the limit is {limit:?}");
+    ensure(outage < limit, "liveness-progress", what)
+}
+
+/// Returns the members in an order that begins with the leader.
+fn roles<const N: usize>(testbed: &Testbed) -> [usize; N] {
+    std::array::from_fn(|n| (testbed.leader.0 + n) % N)
+}
+
+fn with_slow_disks(members: usize, slow: &[usize], fsync_ms: u64) -> Conditions {
+    let mut conditions = Conditions::healthy(members);
+    for member in slow {
+        conditions.machines[*member].fsync = Some(Duration::from_millis(fsync_ms));
+    }
+    conditions
+}
+
+/// Gives `fault` to all links but those of `hub`.
+fn star(mut conditions: Conditions, hub: usize, fault: LinkFault) -> Conditions {
+    for (a, b) in (0..conditions.machines.len()).flat_map(|a| (0..a).map(move |b| (a, b))) {
+        if a != hub && b != hub {
+            conditions.set_link(a, b, fault);
+        }
+    }
+    conditions
+}
+
+/// Also cuts the member's links, so that what it has sent does not arrive later.
+fn power_off(conditions: &mut Conditions, member: usize) {
+    conditions.machines[member].process = Process::PoweredOff;
+    for other in (0..conditions.machines.len()).filter(|other| *other != member) {
+        conditions.set_link(member, other, LinkFault::Cut);
+    }
+}
+
+/// Lets `seconds` pass, and returns for how much of that time `is_true` has held.
+async fn time_with(
+    testbed: &mut Testbed,
+    seconds: u64,
+    is_true: impl Fn(&Testbed) -> bool,
+) -> Duration {
+    let end = Instant::now() + Duration::from_secs(seconds);
+    let mut total = Duration::ZERO;
+    while Instant::now() < end {
+        let before = Instant::now();
+        testbed.step().await;
+        total += before.elapsed() * u32::from(is_true(testbed));
+    }
+    total
+}
+
+/// Lets one of five members miss some writes, and returns it.
+async fn leave_one_behind(testbed: &mut Testbed) -> usize {
+    let [leader, behind, ..] = roles::<5>(testbed);
+    let mut conditions = Conditions::healthy(5);
+    conditions.set_link(leader, behind, LinkFault::Cut);
+    hold(testbed, conditions, Duration::from_millis(600)).await;
+    behind
+}
+
+async fn leader_stays_if_no_majority_has_faster_disks(testbed: &mut Testbed) -> Checked {
+    for (slow, fsync_ms) in [(2, 600), (3, 400), (3, 600), (3, 3_000)] {
+        let conditions = with_slow_disks(3, &roles::<3>(testbed)[..slow], fsync_ms);
+        settle(testbed, conditions, true).await?;
+    }
+    Ok(())
+}
+
+async fn slow_disks_elect_a_leader_in_one_term(testbed: &mut Testbed) -> Checked {
+    for (fsync_ms, process) in [(600, Process::Killed), (3_000, Process::PoweredOff)] {
+        settle(testbed, Conditions::healthy(3), true).await?;
+        let (leader, term) = testbed.leader;
+        let mut conditions = with_slow_disks(3, &[0, 1, 2], fsync_ms);
+        conditions.machines[leader].process = process;
+        settle(testbed, conditions, true).await?;
+        let terms = testbed.leader.1 - term;
+        let what = format!("the election has taken {terms} terms");
+        ensure(terms == 1, "liveness-needless-election", what)?;
+    }
+    Ok(())
+}
+
+async fn candidates_that_need_a_slow_voter_do_not_outrun_it(testbed: &mut Testbed) -> Checked {
+    let [leader, first, ahead, slow, gone, ..] = roles::<7>(testbed);
+    let mut conditions = Conditions::healthy(7);
+    for member in (0..7).filter(|member| *member != leader && *member != ahead) {
+        conditions.set_link(leader, member, LinkFault::Cut);
+    }
+    hold(testbed, conditions, Duration::from_millis(400)).await;
+    // `first` has a fast quorum only with `ahead`, which refuses it and reaches no quorum itself.
+    let mut conditions = star(with_slow_disks(7, &[slow], 3_000), first, LinkFault::Cut);
+    power_off(&mut conditions, leader);
+    conditions.machines[gone].process = Process::PoweredOff;
+    ensure_shorter(settle(testbed, conditions, false).await?, 10_000)
+}
+
+async fn member_that_cannot_replicate_does_not_outrun_slow_voters(
+    testbed: &mut Testbed,
+) -> Checked {
+    let [leader, fast, slow @ ..] = roles::<5>(testbed);
+    let mut conditions = with_slow_disks(5, &slow, 3_000);
+    conditions.machines[leader].process = Process::PoweredOff;
+    for member in slow {
+        conditions.set_link(fast, member, LinkFault::SmallPackets);
+    }
+    settle(testbed, conditions, true).await.map(drop)
+}
+
+async fn long_stall_during_an_election_is_forgotten(testbed: &mut Testbed) -> Checked {
+    let [leader, first, second] = roles(testbed);
+    let mut stalled = Conditions::healthy(3);
+    stalled.machines[leader].process = Process::Killed;
+    let mut recovered = stalled.clone();
+    stalled.machines[first].fsync = None;
+    stalled.machines[second].fsync = Some(Duration::from_secs(50));
+    hold(testbed, stalled, Duration::from_secs(110)).await;
+    recovered.machines[first].fsync = Some(Duration::from_millis(10));
+    settle(testbed, recovered, false).await.map(drop)
+}
+
+async fn brief_stall_of_the_leaders_disk_causes_no_election(testbed: &mut Testbed) -> Checked {
+    let leader = testbed.leader;
+    let mut stalled = Conditions::healthy(3);
+    stalled.machines[leader.0].fsync = None;
+    hold(testbed, stalled, Duration::from_secs(3)).await;
+    settle(testbed, Conditions::healthy(3), false).await?;
+    let has_stayed = testbed.leader == leader;
+    ensure(
+        has_stayed,
+        "liveness-needless-election",
+        "the leader has changed",
+    )
+}
+
+async fn leader_without_a_quorum_releases_its_followers(testbed: &mut Testbed) -> Checked {
+    let [leader, dead, first, second, _] = roles(testbed);
+    let mut conditions = Conditions::healthy(5);
+    conditions.machines[dead].process = Process::Killed;
+    conditions.set_link(leader, first, LinkFault::Cut);
+    conditions.set_link(leader, second, LinkFault::Cut);
+    ensure_shorter(settle(testbed, conditions, true).await?, 4_000)
+}
+
+async fn only_member_with_links_becomes_the_leader(testbed: &mut Testbed) -> Checked {
+    let [_, hub, ..] = roles::<5>(testbed);
+    let conditions = star(Conditions::healthy(5), hub, LinkFault::Cut);
+    ensure_shorter(settle(testbed, conditions, true).await?, 4_000)
+}
+
+async fn only_member_with_links_leads_although_its_log_is_behind(testbed: &mut Testbed) -> Checked {
+    let hub = leave_one_behind(testbed).await;
+    let mut conditions = star(Conditions::healthy(5), hub, LinkFault::Cut);
+    let old_leader = testbed.leader.0;
+    power_off(&mut conditions, old_leader);
+    testbed.apply(conditions.clone()).await;
+    let is_nominee = |it: &Testbed| ![old_leader, hub].contains(&it.leader.0);
+    ensure_shorter(time_with(testbed, 6, is_nominee).await, 600)?;
+    let has_ended = testbed.leader.0 == hub;
+    ensure(has_ended, "liveness-progress", "the hub does not lead")?;
+    settle(testbed, conditions, false).await.map(drop)
+}
+
+async fn hub_nominates_one_member_per_term(testbed: &mut Testbed) -> Checked {
+    for _ in 0..3 {
+        let hub = leave_one_behind(testbed).await;
+        let (leader, term) = testbed.leader;
+        let slow = with_slow_disks(5, &[0, 1, 2, 3, 4], 2_000);
+        let mut conditions = star(slow, hub, LinkFault::Cut);
+        power_off(&mut conditions, leader);
+        settle(testbed, conditions, false).await?;
+        let terms = testbed.leader.1 - term;
+        let what = format!("the nominee and the hub have needed {terms} terms");
+        ensure(terms <= 2, "liveness-progress", what)?;
+        settle(testbed, Conditions::healthy(5), true).await?;
+    }
+    Ok(())
+}
+
+async fn slow_hub_gets_the_log_from_a_member_that_cannot_commit(testbed: &mut Testbed) -> Checked {
+    let hub = leave_one_behind(testbed).await;
+    let slow = with_slow_disks(5, &[hub], 2_000);
+    let mut conditions = star(slow, hub, LinkFault::SmallPackets);
+    power_off(&mut conditions, testbed.leader.0);
+    settle(testbed, conditions, false).await.map(drop)
+}
+
+async fn snapshot_from_a_frozen_leader_does_not_hold_up_the_next(testbed: &mut Testbed) -> Checked {
+    let [leader, behind, _] = roles(testbed);
+    let mut conditions = Conditions::healthy(3);
+    conditions.machines[behind].process = Process::Killed;
+    hold(testbed, conditions, Duration::from_secs(60)).await;
+    // The offer of the snapshot arrives, and its files do not.
+    let mut conditions = Conditions::healthy(3);
+    conditions
+        .links
+        .extend([((leader, behind), LinkFault::SmallPackets)]);
+    hold(testbed, conditions.clone(), Duration::from_secs(1)).await;
+    conditions.machines[leader].process = Process::Paused;
+    ensure_shorter(settle(testbed, conditions, false).await?, 2_500)
+}
+
+async fn move_leader_refuses_a_member_that_gets_no_entries(testbed: &mut Testbed) -> Checked {
+    let [leader, behind, _] = roles(testbed);
+    let mut conditions = Conditions::healthy(3);
+    conditions.set_link(leader, behind, LinkFault::SmallPackets);
+    settle(testbed, conditions.clone(), true).await?;
+    let cluster = &testbed.cluster;
+    let members = cluster.member(leader).zip(cluster.member(behind));
+    if let Some(((member, target), process)) = members.zip(cluster.process(leader)) {
+        let to = target.service().raft_status().id;
+        let moving = member.service().consensus.transfer_leader(to);
+        process.spawn(async move { drop(moving.await) });
+    }
+    settle(testbed, conditions, true).await.map(drop)
+}
+
+async fn leader_that_can_send_only_small_packets_gives_way(testbed: &mut Testbed) -> Checked {
+    let [leader, first, second] = roles(testbed);
+    let mut conditions = Conditions::healthy(3);
+    conditions.set_link(leader, first, LinkFault::SmallPackets);
+    conditions.set_link(leader, second, LinkFault::SmallPackets);
+    settle(testbed, conditions, true).await.map(drop)
+}
+
+async fn leader_whose_quorum_needs_a_lossy_link_gives_way(testbed: &mut Testbed) -> Checked {
+    for _ in 0..4 {
+        let [leader, first, second] = roles(testbed);
+        let mut conditions = Conditions::healthy(3);
+        conditions.set_link(leader, first, LinkFault::Cut);
+        let lossy = ((leader, second), LinkFault::HeavyLoss);
+        conditions.links.extend([lossy]);
+        hold(testbed, conditions, Duration::from_secs(15)).await;
+        let has_moved = testbed.leader.0 != leader;
+        ensure(has_moved, "liveness-progress", "the leader has stayed")?;
+        settle(testbed, Conditions::healthy(3), false).await?;
+    }
+    Ok(())
+}
+
+async fn leader_whose_quorum_has_a_hung_disk_gives_way(testbed: &mut Testbed) -> Checked {
+    let [leader, hung, _, first, second] = roles(testbed);
+    let mut conditions = Conditions::healthy(5);
+    conditions.set_link(leader, first, LinkFault::Cut);
+    conditions.set_link(leader, second, LinkFault::Cut);
+    conditions.machines[hung].fsync = None;
+    settle(testbed, conditions, true).await.map(drop)
+}
+
+async fn server_that_cannot_send_large_packets_to_the_leader_gets_no_clients(
+    testbed: &mut Testbed,
+) -> Checked {
+    let [leader, follower, _] = roles(testbed);
+    let mut conditions = Conditions::healthy(3);
+    let narrow = ((follower, leader), LinkFault::SmallPackets);
+    conditions.links.extend([narrow]);
+    settle(testbed, conditions, true).await.map(drop)
+}
+
+async fn server_whose_disk_hangs_gets_no_clients(testbed: &mut Testbed) -> Checked {
+    let [_, follower, _] = roles(testbed);
+    let mut conditions = Conditions::healthy(3);
+    conditions.machines[follower].fsync = None;
+    testbed.apply(conditions).await;
+    let listed = time_with(testbed, 15, |it| it.routing.endpoints.contains(&follower)).await;
+    let what = format!("n{follower} has stayed in the Service for {listed:?}");
+    ensure(listed < Duration::from_secs(9), "liveness-clients", what)
+}
+
+async fn frozen_server_gets_no_clients(testbed: &mut Testbed) -> Checked {
+    let [_, follower, _] = roles(testbed);
+    let mut conditions = Conditions::healthy(3);
+    conditions.machines[follower].process = Process::Paused;
+    settle(testbed, conditions, true).await.map(drop)
+}
+
+async fn optional_webhook_moves_no_clients(testbed: &mut Testbed) -> Checked {
+    let mut conditions = Conditions::healthy(3);
+    conditions.needs_webhook = false;
+    conditions.machines[testbed.leader.0].misses_webhook = true;
+    settle(testbed, conditions, true).await.map(drop)
+}
+
+async fn holder_that_can_only_be_called_keeps_the_floating_address(
+    testbed: &mut Testbed,
+) -> Checked {
+    let holder = testbed.routing.holder.unwrap_or_default();
+    let mut conditions = Conditions::healthy(3);
+    conditions.machines[(holder + 1) % 3].process = Process::Killed;
+    let blocked = ((holder, (holder + 2) % 3), LinkFault::Blocked);
+    conditions.links.extend([blocked]);
+    testbed.apply(conditions).await;
+    let unheld = time_with(testbed, 15, |it| it.routing.holder.is_none()).await;
+    let what = format!("no server has held the floating address for {unheld:?}");
+    ensure(unheld < Duration::from_secs(1), "liveness-clients", what)
+}
+
+async fn leader_is_not_blamed_for_one_blocked_api_probe(testbed: &mut Testbed) -> Checked {
+    let [leader, other, off] = roles(testbed);
+    let mut conditions = Conditions::healthy(3);
+    conditions.machines[off].process = Process::PoweredOff;
+    settle(testbed, conditions, true).await?;
+    let before = (testbed.leader, testbed.routing.clone());
+    let [from, to] = [leader, other].map(|n| testbed.cluster.hosts[n].node);
+    let blocked = BTreeSet::from([(from, to, Port::Api)]);
+    testbed.cluster.net.set_blocked(blocked);
+    wait(testbed, Duration::from_secs(15)).await;
+    let now = (testbed.leader, testbed.routing.clone());
+    let what = format!("{before:?} has changed to {now:?}");
+    ensure(before == now, "liveness-needless-move", what)
+}
+
+async fn only_server_with_the_webhook_leads_although_its_disk_is_slow(
+    testbed: &mut Testbed,
+) -> Checked {
+    let [leader, first, second] = roles(testbed);
+    let mut conditions = Conditions::healthy(3);
+    conditions.machines[first].misses_webhook = true;
+    conditions.machines[second].misses_webhook = true;
+    // The disk gets slow when the others have noticed the webhook, but have not stepped aside yet.
+    hold(testbed, conditions.clone(), Duration::from_millis(2_800)).await;
+    conditions.machines[leader].fsync = Some(Duration::from_millis(400));
+    let before = testbed.leader;
+    hold(testbed, conditions, Duration::from_secs(20)).await;
+    let has_stayed = testbed.leader == before;
+    ensure(
+        has_stayed,
+        "liveness-needless-election",
+        "the leader has changed",
+    )
+}
+
+async fn server_that_the_leader_cannot_call_gets_no_clients(testbed: &mut Testbed) -> Checked {
+    // The holder of the floating address must not be the leader.
+    let holder = testbed.routing.holder.unwrap_or_default();
+    let mut conditions = with_slow_disks(3, &[holder], 600);
+    settle(testbed, conditions.clone(), true).await?;
+    let blocked = ((3 - holder, holder), LinkFault::Blocked);
+    conditions.links.extend([blocked]);
+    settle(testbed, conditions, true).await.map(drop)
+}
+
+async fn witness_with_the_latest_entries_leads_and_hands_over(testbed: &mut Testbed) -> Checked {
+    let leader = testbed.leader.0;
+    let mut conditions = Conditions::healthy(3);
+    conditions.set_link(leader, 3 - leader, LinkFault::Cut);
+    hold(testbed, conditions.clone(), Duration::from_millis(600)).await;
+    power_off(&mut conditions, leader);
+    settle(testbed, conditions, false).await.map(drop)
+}
