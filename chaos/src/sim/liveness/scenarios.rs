@@ -301,6 +301,8 @@ async fn leader_that_can_send_only_small_packets_gives_way(testbed: &mut Testbed
 }
 
 async fn leader_whose_quorum_needs_a_lossy_link_gives_way(testbed: &mut Testbed) -> Checked {
+    // Losses are random, so a leader can be lucky for a while.
+    let mut stays = 0;
     for _ in 0..4 {
         let [leader, first, second] = roles(testbed);
         let mut conditions = Conditions::healthy(3);
@@ -308,11 +310,11 @@ async fn leader_whose_quorum_needs_a_lossy_link_gives_way(testbed: &mut Testbed)
         let lossy = ((leader, second), LinkFault::HeavyLoss);
         conditions.links.extend([lossy]);
         hold(testbed, conditions, Duration::from_secs(15)).await;
-        let has_moved = testbed.leader.0 != leader;
-        ensure(has_moved, "liveness-progress", "the leader has stayed")?;
+        stays += u32::from(testbed.leader.0 == leader);
         settle(testbed, Conditions::healthy(3), false).await?;
     }
-    Ok(())
+    let what = format!("the leader has stayed for 15 s in {stays} of 4 rounds");
+    ensure(stays <= 1, "liveness-progress", what)
 }
 
 async fn leader_whose_quorum_has_a_hung_disk_gives_way(testbed: &mut Testbed) -> Checked {

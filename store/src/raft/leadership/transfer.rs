@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use kontiki_base::ids::MemberId;
+use kontiki_base::ids::{LogIndex, MemberId};
 use kontiki_base::kv::KvError;
 use kontiki_base::mutant;
 use kontiki_proto::store::HandOver;
@@ -15,6 +15,7 @@ use super::survey::{self, Assume};
 use crate::raft::inner::Inner;
 use crate::raft::membership::query;
 use crate::raft::task::with_timeout;
+use crate::raft::types;
 
 /// Transfers leadership to `to` at a client's request, unless that would stop or stall writes.
 pub(crate) async fn transfer_on_request(inner: &Inner, to: MemberId) -> Result<(), KvError> {
@@ -42,16 +43,16 @@ async fn find_obstacle(inner: &Inner, member: MemberId) -> Option<&'static str> 
 }
 
 /// Returns the index up to which `member` has this leader's log, if that is in the current term.
-pub(super) fn matched_in_term(inner: &Inner, member: MemberId) -> Option<u64> {
+pub(super) fn matched_in_term(inner: &Inner, member: MemberId) -> Option<LogIndex> {
     let metrics = inner.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let matched = (*metrics.replication.as_ref()?.get(&member.get())?)?;
-    (matched.leader_id.term == metrics.current_term).then_some(matched.index)
+    let matched = types::pos_or_zero(*metrics.replication.as_ref()?.get(&member.get())?);
+    (matched.term.get() == metrics.current_term).then_some(matched.index)
 }
 
 /// Returns whether `member` catches up soon, or is behind only because its disk is slow.
 async fn gets_entries(inner: &Inner, member: MemberId) -> bool {
-    let committed = inner.status.borrow().committed.get();
+    let committed = inner.status.borrow().committed;
     let mut metrics = inner.raft.metrics();
     let caught_up = async {
         while matched_in_term(inner, member) < Some(committed) && metrics.changed().await.is_ok() {}
