@@ -111,7 +111,8 @@ impl GrpcApi {
             .warnings
             .extend(self.deprecation_warnings(&resource_type));
         self.verbs.check_list_revision(user, "list", &list).await?;
-        // A server's controllers keep all objects of such a resource, so it would run out of memory.
+        // Controllers keep every object of a resource that is not optional. If it does not fit, a
+        // paged list would run their server out of memory.
         let is_kept =
             is_cluster_component(user) && !is_optional(&resource_type.storage_prefix(None));
         let (page, rest) = match self.verbs.needs_pages(&list) && !is_kept {

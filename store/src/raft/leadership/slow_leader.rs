@@ -34,6 +34,7 @@ const SLOW_FSYNC_WINDOW: Duration = Duration::from_secs(30);
 
 /// The pause after a survey that has found no better member.
 const SURVEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
+/// How often a leader with a symptom probes its voters before it trusts a fast result.
 const VIEW_ATTEMPTS: u32 = 3;
 
 /// Minimum time between two leadership transfers that a member makes because of its own disk, while
