@@ -29,18 +29,25 @@ use crate::raft::wire::admin::{AdminRequest, decode_reply};
 /// election to end, which takes four fsyncs.
 const NOMINEE_TIMEOUT: Duration = Duration::from_secs(20);
 
+#[derive(Clone, Copy)]
+struct Nominee {
+    id: u64,
+    term: u64,
+    first_asked: MonoTime,
+}
+
 /// The hub's side of a nomination.
 #[derive(Default)]
 pub(super) struct Nominator {
-    /// The last nominee that has not refused, its term, and when it was first asked.
-    last: Option<(u64, u64, MonoTime)>,
+    /// The last nominee that has not refused.
+    last: Option<Nominee>,
 }
 
 impl Nominator {
     /// Returns the member that may be about to campaign in `term`.
     fn nominee(&self, term: u64, now: MonoTime) -> Option<u64> {
-        let (nominee, its_term, asked_at) = self.last?;
-        (its_term == term && now.since(asked_at) < NOMINEE_TIMEOUT).then_some(nominee)
+        let last = self.last.filter(|last| last.term == term)?;
+        (now.since(last.first_asked) < NOMINEE_TIMEOUT).then_some(last.id)
     }
 
     /// Returns a voter that a quorum would elect, given the `answers` that refused `request`, and the
@@ -81,7 +88,11 @@ impl Nominator {
     /// Asks `nominee` to campaign in `term`, through this member. Returns whether it has agreed.
     pub(super) async fn send(&mut self, inner: &Inner, nominee: u64, term: u64) -> bool {
         if self.nominee(term, inner.now()) != Some(nominee) {
-            self.last = Some((nominee, term, inner.now()));
+            self.last = Some(Nominee {
+                id: nominee,
+                term,
+                first_asked: inner.now(),
+            });
         }
         let request = AdminRequest::Nominate {
             hub: inner.id,
@@ -141,7 +152,7 @@ pub(crate) async fn prepare(inner: &Inner, hub: MemberId, term: Term) -> Result<
     if inner.fsync_meter.is_hung() {
         return refuse("this member's disk hangs");
     }
-    let address = address_of(inner, hub)?;
+    let address = inner.peer_address(hub).map_err(to_kv_error)?;
     if survey::probe(inner, hub.get(), &address).await.is_none() {
         return refuse("this member cannot replicate to the sender");
     }
@@ -159,14 +170,14 @@ pub(crate) async fn call(
     rpc: PeerRpc,
     body: Bytes,
 ) -> Result<Bytes, KvError> {
-    let reply = inner.net.call(to, &address_of(inner, to)?, rpc, body).await;
-    reply.map_err(|error| match error {
-        NetError::Timeout { .. } => KvError::Timeout,
-        other => KvError::Unavailable(other.to_string()),
-    })
+    let address = inner.peer_address(to).map_err(to_kv_error)?;
+    let reply = inner.net.call(to, &address, rpc, body).await;
+    reply.map_err(to_kv_error)
 }
 
-fn address_of(inner: &Inner, id: MemberId) -> Result<String, KvError> {
-    let address = inner.address_of(id);
-    address.ok_or_else(|| KvError::Unavailable(format!("{id} is not a member")))
+fn to_kv_error(error: NetError) -> KvError {
+    match error {
+        NetError::Timeout { .. } => KvError::Timeout,
+        other => KvError::Unavailable(other.to_string()),
+    }
 }

@@ -187,9 +187,10 @@ pub(crate) async fn resign_leadership_to(
     };
     transferees.sort_unstable_by(|a, b| b.cmp(a));
     for (_, _, transferee) in &transferees {
-        if find_obstacle(inner, *transferee).await.is_none() {
+        let Some(obstacle) = find_obstacle(inner, *transferee).await else {
             return resign_to(inner, *transferee, reason).await;
-        }
+        };
+        tracing::info!("not transferring leadership to member {transferee}: it {obstacle}");
     }
     if let (HandOver::Stopping | HandOver::Corrupt, Some((_, _, transferee))) =
         (reason, transferees.first())
