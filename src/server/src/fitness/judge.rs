@@ -18,7 +18,7 @@ use kontiki_cluster::config::settings;
 use kontiki_proto::store::{Impact, Problem};
 
 use super::assess::{LINK_TO_LEADER, Member};
-use super::problem::{self, Class};
+use super::problem::{self, Class, can_count, never_counted};
 
 /// The time between a server's transfers. It doubles while they keep coming.
 const TRANSFER_COOLDOWN: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(120));
@@ -99,10 +99,6 @@ pub(super) fn known_link_problems(local: MemberId, members: &[Member]) -> Vec<Pr
     let found = own
         .flat_map(|member| &member.report.problems)
         .filter(|p| can_count(p) && is_about_links(p) && p.cause != Cause::CannotReachPeers);
-    let never_counted = |p: &Problem| Problem {
-        delay_ms: u32::MAX,
-        ..p.clone()
-    };
     found.map(never_counted).collect()
 }
 
@@ -115,11 +111,6 @@ fn would_hand_back(member: &Member, local: &Member) -> bool {
         score(&problems, Impact::CannotLead)
     };
     causes(member, local) > causes(local, member)
-}
-
-/// Returns whether `problem` can ever count against its server.
-fn can_count(problem: &Problem) -> bool {
-    problem.impact() != Impact::None && problem.delay_ms != u32::MAX
 }
 
 /// If `other` is a fitter server than `member`, returns the problems that make the difference. Of

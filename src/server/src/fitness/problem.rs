@@ -79,6 +79,23 @@ impl Class {
 /// other servers that this one is no better.
 pub(super) const NEVER: Duration = Duration::MAX;
 
+/// Returns whether `problem` can ever count against its server.
+pub(super) fn can_count(problem: &pb::Problem) -> bool {
+    problem.impact() != Impact::None && problem.delay_ms != to_delay_ms(NEVER)
+}
+
+/// Returns `problem` with the delay [`NEVER`].
+pub(super) fn never_counted(problem: &pb::Problem) -> pb::Problem {
+    pb::Problem {
+        delay_ms: to_delay_ms(NEVER),
+        ..problem.clone()
+    }
+}
+
+fn to_delay_ms(delay: Duration) -> u32 {
+    u32::try_from(delay.as_millis()).unwrap_or(u32::MAX)
+}
+
 /// Returns a problem that is only reported.
 pub(super) fn reported(problem: Problem) -> pb::Problem {
     affecting(problem, Impact::None, Duration::ZERO)
@@ -93,7 +110,7 @@ pub(super) fn affecting(problem: Problem, impact: Impact, delay: Duration) -> pb
         description: problem.description,
         remedy: problem.remedy,
         impact: impact.into(),
-        delay_ms: u32::try_from(delay.as_millis()).unwrap_or(u32::MAX),
+        delay_ms: to_delay_ms(delay),
     }
 }
 

@@ -13,6 +13,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use kontiki_base::backoff::Backoff;
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
 use kontiki_node::host::floating::EXPIRY_DELAY;
@@ -33,6 +34,8 @@ const CLAIM_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_REPORT_AGE: Duration = Duration::from_millis(2_300);
 /// A grant that has been renewed within this time is for a server that still claims the lease.
 const MAX_RENEWAL_AGE: Duration = Duration::from_secs(1);
+/// For how long a server takes the address from no holder, after a claim has failed on its own links.
+const DEMOTION: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
 
 /// What a server must do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +82,9 @@ pub(super) struct Lease {
     claim: Option<Claim>,
     /// A server whose claim found no majority leaves the lease to others until then.
     rests_until: MonoTime,
+    /// It counts as unfit until then, so that a holder does not keep yielding to it in vain.
+    demoted_until: MonoTime,
+    demotion: Backoff,
     grant: Option<AddressGrant>,
     /// No other server gets a grant until then.
     grant_expiry: MonoTime,
@@ -95,6 +101,8 @@ impl Lease {
             candidacy: Candidacy::None,
             claim: None,
             rests_until: now,
+            demoted_until: now,
+            demotion: DEMOTION,
             grant: None,
             grant_expiry: now.plus(GRANT_DURATION),
             peers: BTreeMap::new(),
@@ -233,11 +241,15 @@ impl Lease {
         voters: &[MemberId],
         candidacy: Candidacy,
     ) -> Action {
+        let rival = self.rival(now, own_id, voters);
         if let Some(claim) = &mut self.claim {
             claim.holds &= now.since(claim.progress) < GRANT_DURATION;
             // Its grants from a minority could keep all other servers from a majority.
             if now.since(claim.progress) >= 2 * GRANT_DURATION {
                 self.rests_until = now.plus(GRANT_DURATION);
+                if rival.is_none() {
+                    self.demoted_until = self.rests_until.plus(self.demotion.next_delay());
+                }
             }
         }
         let is_resting = now < self.rests_until;
@@ -246,11 +258,14 @@ impl Lease {
         let hears_majority = voters.iter().filter(|id| is_heard(**id)).count() * 2 > voters.len();
         let candidacy = if is_resting || !hears_majority {
             Candidacy::None
+        } else if now < self.demoted_until {
+            candidacy.min(Candidacy::Unfit)
         } else {
             candidacy
         };
-        let wants_lease = self.wants_lease(now, own_id, candidacy)
-            && (self.holds() || !self.has_rival(now, own_id, voters));
+        // Servers that cannot hear each other would otherwise split the grants for ever.
+        let gives_way = !self.holds() && rival.is_some_and(|id| id < own_id.get());
+        let wants_lease = self.wants_lease(now, own_id, candidacy) && !gives_way;
         if self.claim.is_some() && !wants_lease {
             self.candidacy = candidacy;
             return Action::Release;
@@ -280,9 +295,9 @@ impl Lease {
         }
     }
 
-    /// Returns whether grants to other servers leave this one no majority, and one of those has a
-    /// lower ID. Servers that cannot hear each other would otherwise split the grants for ever.
-    fn has_rival(&self, now: MonoTime, own_id: MemberId, voters: &[MemberId]) -> bool {
+    /// If grants to servers that this one does not hear leave it no majority, returns the lowest ID
+    /// of those.
+    fn rival(&self, now: MonoTime, own_id: MemberId, voters: &[MemberId]) -> Option<u64> {
         let heard = self
             .recent_reports(now)
             .filter(|(id, _)| voters.contains(id));
@@ -299,8 +314,8 @@ impl Lease {
                 .then_some(grant.member_id)
         }));
         let free = rivals.iter().filter(|rival| rival.is_none()).count();
-        (free + usize::from(voters.contains(&own_id))) * 2 <= voters.len()
-            && rivals.iter().flatten().any(|id| *id < own_id.get())
+        let is_blocked = (free + usize::from(voters.contains(&own_id))) * 2 <= voters.len();
+        rivals.into_iter().flatten().min().filter(|_| is_blocked)
     }
 
     fn pursue_claim(&mut self, now: MonoTime, own_id: MemberId, voters: &[MemberId]) -> Action {
@@ -323,6 +338,8 @@ impl Lease {
             claim.rounds.drain(..=index);
             claim.progress = now;
             claim.holds = true;
+            self.demoted_until = now;
+            self.demotion.reset();
             return Action::Renew { deadline };
         }
         if now < claim.next_round {

@@ -321,3 +321,21 @@ fn address_leaves_an_unfit_holder_that_cannot_hear_the_fit_server() {
     world.run_for(3 * GRANT_DURATION);
     assert_eq!(world.owners, [0, 1]);
 }
+
+#[test]
+fn unfit_holder_does_not_keep_yielding_to_a_server_that_gets_no_majority() {
+    let mut world = World::new(5, 0);
+    world.run_for(GRANT_DURATION + Duration::from_secs(1));
+    world.members[0].candidacy = Candidacy::Unfit;
+    // Only the holder hears the fit server, which hears everybody.
+    world.cut_links.extend([(1, 2), (1, 3), (1, 4)]);
+    world.members[2..]
+        .iter_mut()
+        .for_each(|member| member.candidacy = Candidacy::None);
+    let mut unheld = Duration::ZERO;
+    for _ in 0..12_000 {
+        world.step();
+        unheld += STEP * u32::from(world.owner().is_none());
+    }
+    assert!(unheld < Duration::from_secs(25), "{unheld:?} of 120 s");
+}
