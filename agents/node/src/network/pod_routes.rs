@@ -26,6 +26,7 @@ pub(super) struct PodRoutes {
     devices: BTreeMap<IpNet, u32>,
     /// Keeps them for the next agent, because a route can be deleted while none runs.
     file: PathBuf,
+    is_saved: bool,
 }
 
 impl PodRoutes {
@@ -42,7 +43,11 @@ impl PodRoutes {
             Some((pod.parse().ok()?, if_nametoindex(name.as_str()).ok()?))
         });
         let devices = devices.collect();
-        Self { devices, file }
+        Self {
+            devices,
+            file,
+            is_saved: true,
+        }
     }
 
     async fn save(&self) -> Result<()> {
@@ -108,8 +113,10 @@ impl PodRoutes {
             }
             self.devices.insert(pod, device);
         }
-        if self.devices != previous {
-            self.save().await?;
+        if !self.is_saved || self.devices != previous {
+            let saved = self.save().await;
+            self.is_saved = saved.is_ok();
+            outcome = outcome.and(saved);
         }
         outcome
     }
@@ -156,6 +163,23 @@ mod tests {
         assert_eq!(routes_after("link set v0 up\n").await, "10.244.1.5");
         assert_eq!(routes_after("link delete v0\n").await, "");
         assert!(PodRoutes::load(dir.path()).await.devices.is_empty());
+    }
+
+    #[tokio::test]
+    async fn failed_save_is_repeated() {
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+            return kontiki_skip::skip("needs root");
+        }
+        let setup = "link set lo up\nroute add 10.244.1.4 dev lo\n";
+        command::run("ip", &["-batch", "-"], setup).await.unwrap();
+        let cidrs = ["10.244.1.0/24".parse().unwrap()];
+        let dir = tempfile::tempdir().unwrap();
+        let mut routes = PodRoutes::load(dir.path()).await;
+        std::fs::create_dir(&routes.file).unwrap();
+        routes.restore(&cidrs).await.unwrap_err();
+        std::fs::remove_dir(&routes.file).unwrap();
+        routes.restore(&cidrs).await.unwrap();
+        assert_eq!(PodRoutes::load(dir.path()).await.devices.len(), 1);
     }
 
     #[tokio::test]
