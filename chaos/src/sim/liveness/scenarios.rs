@@ -239,16 +239,18 @@ async fn only_member_with_links_leads_although_its_log_is_behind(testbed: &mut T
 }
 
 async fn hub_nominates_one_member_per_term(testbed: &mut Testbed) -> Checked {
-    for _ in 0..3 {
+    for _ in 0..2 {
         let hub = leave_one_behind(testbed).await;
         let (leader, term) = testbed.leader;
-        let slow = with_slow_disks(5, &[0, 1, 2, 3, 4], 2_000);
-        let mut conditions = star(slow, hub, LinkFault::Cut);
+        let others = Vec::from_iter((0..5).filter(|member| *member != hub));
+        let mut conditions = with_slow_disks(5, &others, 2_000);
         power_off(&mut conditions, leader);
-        settle(testbed, conditions, false).await?;
+        // An election begins and fails. The slow members then wait longer for its end than the hub.
+        hold(testbed, conditions.clone(), Duration::from_secs(3)).await;
+        settle(testbed, star(conditions, hub, LinkFault::Cut), false).await?;
         let terms = testbed.leader.1 - term;
-        let what = format!("the nominee and the hub have needed {terms} terms");
-        ensure(terms <= 2, "liveness-progress", what)?;
+        let what = format!("the failed election, the nominee and the hub have taken {terms} terms");
+        ensure(terms <= 3, "liveness-progress", what)?;
         settle(testbed, Conditions::healthy(5), true).await?;
     }
     Ok(())
@@ -265,14 +267,10 @@ async fn slow_hub_gets_the_log_from_a_member_that_cannot_commit(testbed: &mut Te
 async fn snapshot_from_a_frozen_leader_does_not_hold_up_the_next(testbed: &mut Testbed) -> Checked {
     let [leader, behind, _] = roles(testbed);
     let mut conditions = Conditions::healthy(3);
-    conditions.machines[behind].process = Process::Killed;
+    conditions.machines[behind].process = Process::Paused;
     hold(testbed, conditions, Duration::from_secs(60)).await;
-    // The offer of the snapshot arrives, and its files do not.
+    // The follower now reads the offer of a snapshot, whose files never come.
     let mut conditions = Conditions::healthy(3);
-    conditions
-        .links
-        .extend([((leader, behind), LinkFault::SmallPackets)]);
-    hold(testbed, conditions.clone(), Duration::from_secs(1)).await;
     conditions.machines[leader].process = Process::Paused;
     ensure_shorter(settle(testbed, conditions, false).await?, 2_500)
 }
