@@ -159,15 +159,17 @@ pub(crate) async fn resign_leadership_to(
     }
     // Members that are also stopping return an error or do not respond. No member can be elected
     // without a quorum, and there is no point in a transfer to a stopping member.
-    let responsive = query::responsive_peers(inner, TRANSFEREE_PROBE_TIMEOUT).await;
-    if (responsive
-        .iter()
-        .filter(|id| voters.contains(&id.get()))
-        .count()
-        + 1)
-        * 2
-        <= voters.len()
-    {
+    let has_quorum = |peers: &[MemberId]| {
+        let responding = peers.iter().filter(|id| voters.contains(&id.get()));
+        (responding.count() + 1) * 2 > voters.len()
+    };
+    let mut responsive = query::responsive_peers(inner, TRANSFEREE_PROBE_TIMEOUT).await;
+    // A distant leader, such as a witness, needs longer.
+    if !has_quorum(&responsive) && reason != HandOver::Stopping {
+        responsive = query::reachable_members(inner).await;
+        responsive.retain(|id| *id != inner.id);
+    }
+    if !has_quorum(&responsive) {
         tracing::info!("skipping leadership transfer: too many voters are unreachable or stopping");
         return;
     }
