@@ -250,9 +250,11 @@ impl<'a> Reachability<'a> {
         // Mutant M139: a server that cannot send writes to the leader keeps its clients.
         let carries_writes = mutant!("M139", matches!(self.port, Port::Peer), false);
         // If no member reaches any other, the leader is no better than its followers.
-        let is_shared =
-            |target: &Member| matches!(self.unreachable.get(&target.id), Some((Impact::None, _)));
-        let is_needed = |target: &Member| {
+        let is_shared = |target: &'a Member| {
+            matches!(self.unreachable.get(&target.id), Some((Impact::None, _)))
+                && self.reaches_another(target, target) != Some(true)
+        };
+        let is_needed = |target: &'a Member| {
             carries_writes && member.leader == Some(target.id) && !is_shared(target)
         };
         let is_blamed = |target: &Member| self.unreachable.contains_key(&target.id);

@@ -187,7 +187,9 @@ fn only_a_leader_that_alone_is_unreachable_takes_its_followers_clients() {
         (unfit(&verdict), successors(&verdict)),
         (vec![1, 2], vec![1, 2])
     );
-    (0..3).for_each(|observer| cluster.fail_peer_probes(observer, &[0, 1, 2]));
+    (1..3).for_each(|follower| cluster.fail_peer_probes(follower, &[1, 2]));
+    assert_eq!(unfit(&cluster.settle()), [1, 2]);
+    cluster.fail_peer_probes(0, &[1, 2]);
     assert!(cluster.settle().unfit.is_empty());
 }
 

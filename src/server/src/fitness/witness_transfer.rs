@@ -23,15 +23,18 @@ pub(crate) async fn run(store: Arc<Service>, verdict: watch::Receiver<Verdict>) 
     let mut backoff = RETRY_BACKOFF;
     let is_leader = |raft: &RaftStatus| raft.leader_term().is_some();
     while status.wait_for(is_leader).await.is_ok() {
+        if backoff.failures() == 0 {
+            tracing::info!("a witness runs no controllers; transferring leadership to a server");
+        }
         let known = verdict.borrow().servers.clone();
         // Mutant M135: a witness keeps leading.
         let servers = mutant!("M135", Vec::from_iter(known), Vec::new());
         // Unlike `MoveLeader`, this is not passed on to a member that has become the leader meanwhile.
         store.membership.resign_as_unfit(servers).await;
+        tokio::time::sleep(backoff.next_delay()).await;
         if !is_leader(&status.borrow()) {
             backoff.reset();
         }
-        tokio::time::sleep(backoff.next_delay()).await;
     }
     // Raft has stopped, which the caller learns from the store.
     std::future::pending().await

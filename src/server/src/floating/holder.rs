@@ -99,6 +99,7 @@ pub(crate) struct Holder<'a> {
     renewed: Option<MonoTime>,
     announcements: Schedule,
     cut_off_since: Option<MonoTime>,
+    behind_since: Option<MonoTime>,
 }
 
 impl<'a> Holder<'a> {
@@ -117,6 +118,7 @@ impl<'a> Holder<'a> {
             renewed: None,
             announcements: Schedule::default(),
             cut_off_since: None,
+            behind_since: None,
         }
     }
 
@@ -169,11 +171,13 @@ impl<'a> Holder<'a> {
         // A server that is cut off cannot hear that the leader is fitter, but a witness between the
         // two would keep granting it the lease.
         let now = self.now();
-        let since = self.cut_off_since.unwrap_or(now);
-        self.cut_off_since = readiness.is_cut_off.then_some(since);
-        let delay = CUT_OFF_DELAY + readiness.slow_disk_delay;
-        let is_cut_off = readiness.is_cut_off && now.since(since) >= delay;
-        let may_be_electing = !readiness.is_behind && self.shared.lease.lock().holds();
+        let has_lasted = |since: &mut Option<MonoTime>, is_true: bool, delay: Duration| {
+            *since = is_true.then(|| since.unwrap_or(now));
+            since.is_some_and(|since| now.since(since) >= delay + readiness.slow_disk_delay)
+        };
+        let is_cut_off = has_lasted(&mut self.cut_off_since, readiness.is_cut_off, CUT_OFF_DELAY);
+        let is_behind = has_lasted(&mut self.behind_since, readiness.is_behind, Duration::ZERO);
+        let may_be_electing = !is_behind && self.shared.lease.lock().holds();
         if !readiness.is_serving || self.error.is_some() || is_cut_off {
             Candidacy::None
         } else if readiness.is_fit && (readiness.is_ready || may_be_electing) {
