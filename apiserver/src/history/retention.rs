@@ -6,7 +6,7 @@ use std::time::Duration;
 use prost::Message as _;
 
 use super::floods::MIN_CHANGES_PER_OBJECT;
-use super::layout::{BatchIndex, Class, Collection, Horizon};
+use super::layout::{BatchIndex, Class, Collection, Horizon, name_hash};
 
 /// The approximate cost of a segment's key and index entry. It also bounds the number of batches.
 const SEGMENT_OVERHEAD_BYTES: u64 = 512;
@@ -19,6 +19,8 @@ const NAMESPACE_SHARE_DIVISOR: u64 = 2;
 const LOOP_SHARE_DIVISOR: u64 = 8;
 /// A collection with more changed objects than this is not taken for a loop.
 const MAX_LOOP_OBJECTS: usize = 256;
+/// Changes that are further apart do not add up to a loop.
+const LOOP_WINDOW_MS: i64 = 600_000;
 
 /// How much object history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,16 +67,49 @@ struct OwnSegments {
     /// The batch and the size of each, oldest first.
     segments: VecDeque<(i64, u64)>,
     bytes: u64,
-    /// The hashes of the names in all segments so far, up to one more than [`MAX_LOOP_OBJECTS`].
-    names: BTreeSet<u32>,
-    /// How often a segment has had one of the names.
-    mentions: usize,
+    repeats: Repeats,
 }
 
-impl OwnSegments {
-    fn is_loop(&self) -> bool {
+/// Finds out whether the same objects of a collection keep changing.
+#[derive(Default)]
+struct Repeats {
+    window_start_ms: i64,
+    /// The hashes of the names in the current window, up to one more than [`MAX_LOOP_OBJECTS`].
+    names: BTreeSet<u32>,
+    /// How often a segment of the window has had one of the names.
+    mentions: usize,
+    was_loop: bool,
+}
+
+impl Repeats {
+    fn record(&mut self, elapsed_ms: i64, names: impl Iterator<Item = u32>) {
+        let age_ms = elapsed_ms - self.window_start_ms;
+        // A new leader loads the newest batches first.
+        if age_ms < -LOOP_WINDOW_MS {
+            return;
+        }
+        if age_ms > LOOP_WINDOW_MS {
+            *self = Self {
+                window_start_ms: elapsed_ms,
+                was_loop: age_ms <= 2 * LOOP_WINDOW_MS && self.is_repeating(),
+                ..Self::default()
+            };
+        }
+        for name in names {
+            self.mentions += 1;
+            if self.names.len() <= MAX_LOOP_OBJECTS {
+                self.names.insert(name);
+            }
+        }
+    }
+
+    fn is_repeating(&self) -> bool {
         (1..=MAX_LOOP_OBJECTS).contains(&self.names.len())
             && self.mentions >= MIN_CHANGES_PER_OBJECT * self.names.len()
+    }
+
+    fn is_loop(&self) -> bool {
+        self.was_loop || self.is_repeating()
     }
 }
 
@@ -98,6 +133,7 @@ impl Inventory {
             let Some(collection) = segment.collection() else {
                 continue;
             };
+            let namespace = name_hash(&collection.namespace);
             let own = self.collections[class as usize]
                 .entry(collection)
                 .or_default();
@@ -105,12 +141,9 @@ impl Inventory {
             let position = own.segments.partition_point(|(at, _)| *at < index.revision);
             own.segments.insert(position, (index.revision, bytes));
             own.bytes += bytes;
-            own.mentions += segment.names.len();
-            for name in &segment.names {
-                if own.names.len() <= MAX_LOOP_OBJECTS {
-                    own.names.insert(*name);
-                }
-            }
+            let names = segment.names.iter().copied();
+            let objects = names.filter(|name| *name != namespace || segment.names.len() == 1);
+            own.repeats.record(index.elapsed_ms, objects);
         }
     }
 
@@ -171,7 +204,7 @@ impl Inventory {
         }
         collections.iter().filter(move |(collection, own)| {
             namespaces[collection.namespace.as_str()] > total / NAMESPACE_SHARE_DIVISOR
-                || (own.is_loop() && own.bytes > total / LOOP_SHARE_DIVISOR)
+                || (own.repeats.is_loop() && own.bytes > total / LOOP_SHARE_DIVISOR)
         })
     }
 
@@ -358,6 +391,18 @@ mod tests {
         };
         assert!(evicts(|_| 1));
         assert!(!evicts(|revision| revision));
+    }
+
+    #[test]
+    fn only_frequent_changes_make_a_loop() {
+        let is_loop = |interval_ms: i64| {
+            let mut repeats = Repeats::default();
+            repeats.record(0, 0..1_000);
+            (1..100).for_each(|n| repeats.record(n * interval_ms, 0..3));
+            repeats.is_loop()
+        };
+        assert!(is_loop(30_000));
+        assert!(!is_loop(3_600_000));
     }
 
     #[test]
