@@ -57,7 +57,7 @@ impl ServerClient {
 
     /// A connection keeps the certificate with which it began. Once that has expired, the request is
     /// repeated on a new connection, as client-go does after a renewal.
-    async fn exchange(&self, request: &Request) -> Result<Response> {
+    pub(crate) async fn exchange(&self, request: &Request) -> Result<Response> {
         let response = self.exchange_once(request).await?;
         if response.status != StatusCode::UNAUTHORIZED {
             return Ok(response);

@@ -4,12 +4,14 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use http::StatusCode;
 use kontiki_local::host::tool;
 use kontiki_local::launch::cluster::flag;
 use procfs::ProcResult;
 use procfs::process::Process;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::time::timeout;
 
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::load::rest::Request;
@@ -37,8 +39,8 @@ const BALLAST_BYTES: usize = 1_000_000;
 
 const MAX_BALLAST_PAUSE: Duration = Duration::from_secs(1);
 
-/// A server rejects creates only if objects take more than a fifth of its budget.
-const MIN_BALLAST_OBJECTS: u64 = MEMORY_BUDGET_MIB / 5 + 3;
+/// More than the objects' part of the budget. With fewer, only their namespace is out of memory.
+const MIN_BALLAST_OBJECTS: u64 = MEMORY_BUDGET_MIB * 2 / 5;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -123,9 +125,11 @@ impl Injector {
         let budget = flag("memory", format!("{MEMORY_BUDGET_MIB}Mi"));
         let mut created = 0;
         let exceed = async {
-            let used = self.add_ballast(server, &mut created, rng).await?;
+            self.add_ballast(server, &mut created, rng).await?;
             self.hold(id, duration, std::future::pending()).await;
-            Ok(format!("the server used {used} of {MEMORY_BUDGET_MIB} MiB"))
+            Ok(format!(
+                "it rejected a ConfigMap after {created} large ones"
+            ))
         };
         let proof = self.with_flag(server, budget, exceed).await;
         let api = self.api();
@@ -136,13 +140,13 @@ impl Injector {
         proof
     }
 
-    /// Creates ConfigMaps until the server is over its budget, and returns its usage in MiB.
+    /// Creates ConfigMaps until the server has no memory for another.
     async fn add_ballast(
         &self,
         server: usize,
         created: &mut u64,
         rng: &mut PlanRng,
-    ) -> Result<u64, InjectError> {
+    ) -> Result<(), InjectError> {
         let api = self.api();
         // Random data, because a server may compress what it caches.
         let words = (0..BALLAST_BYTES / 16).map(|_| format!("{:016x}", rng.next_u64()));
@@ -160,14 +164,20 @@ impl Injector {
             api.retry(&request, RETRY_TIMEOUT).await?;
             // The fault is a lack of memory. Without pauses, a small machine would lack CPU too.
             tokio::time::sleep(started.elapsed().min(MAX_BALLAST_PAUSE)).await;
-            let used = anonymous_memory_mib(self.pid_of(server)?)?;
-            if used >= MEMORY_BUDGET_MIB && *created >= MIN_BALLAST_OBJECTS {
-                return Ok(used);
+            if *created >= MIN_BALLAST_OBJECTS && self.is_out_of_memory(server).await {
+                return Ok(());
             }
         }
         Err(InjectError::Unproven(
-            "the server stayed within its budget".into(),
+            "the server kept accepting ConfigMaps".into(),
         ))
+    }
+
+    async fn is_out_of_memory(&self, server: usize) -> bool {
+        let config_map = json!({"metadata": {"name": "ballast"}});
+        let request = Request::create(format!("{CONFIG_MAPS}?dryRun=All"), &config_map);
+        let response = timeout(PROBE_TIMEOUT, self.clients[server].exchange(&request)).await;
+        matches!(response, Ok(Ok(it)) if it.status == StatusCode::INSUFFICIENT_STORAGE)
     }
 
     pub(super) async fn fill_disk(
@@ -210,8 +220,4 @@ fn main_runtime_threads(pid: i32) -> ProcResult<Vec<String>> {
     let workers = threads.filter(|thread| thread.comm.starts_with(MAIN_RUNTIME_THREAD_PREFIX));
     let ids = std::iter::once(pid).chain(workers.map(|thread| thread.pid));
     Ok(ids.map(|id| id.to_string()).collect())
-}
-
-fn anonymous_memory_mib(pid: i32) -> ProcResult<u64> {
-    Ok(Process::new(pid)?.status()?.rssanon.unwrap_or(0) >> 10)
 }

@@ -501,7 +501,7 @@ faults! {
     }
 
     "memory-limit" => MemoryLimit {} with {
-        description: "make a server exceed its memory budget",
+        description: "store more objects than fit a server's memory budget",
         targets: &[Server],
         modes: &[Real],
         limitation: NO_PROCESSES,
@@ -509,7 +509,7 @@ faults! {
         injection: "the server restarts with the smallest --memory, takes its leadership back if \
             it had it, and large ConfigMaps are created through another server",
         healing: "the ConfigMaps are deleted, and the server restarts without the flag",
-        proof: "the kernel reports more anonymous memory for the process than its budget",
+        proof: "the server rejects a small ConfigMap with 507",
     }
 
     "disk-fill" => DiskFill {
