@@ -146,6 +146,11 @@ async fn watch_symptoms(inner: &Inner) {
         };
         let is_new_leader = now.since(followed_at) < CATCH_UP_TIMEOUT;
         let mut successor = find_better_member(inner, symptom, is_new_leader).await;
+        // This symptom holds up no write, so there is time to rule out an outdated measurement.
+        if successor.is_some() && symptom == Symptom::SlowDisk {
+            inner.env.sleep(survey::MEASUREMENT_AGE.0).await;
+            successor = find_better_member(inner, symptom, is_new_leader).await;
+        }
         // The symptom may have ended before the others measured their disks. But the stalls on a lossy
         // link end and begin all the time, so a second survey decides.
         let status = inner.status.borrow().clone();
