@@ -239,18 +239,22 @@ async fn only_member_with_links_leads_although_its_log_is_behind(testbed: &mut T
 }
 
 async fn hub_nominates_one_member_per_term(testbed: &mut Testbed) -> Checked {
-    for _ in 0..2 {
+    for election_ms in [2_200, 2_600, 3_000, 3_400] {
         let hub = leave_one_behind(testbed).await;
         let (leader, term) = testbed.leader;
         let others = Vec::from_iter((0..5).filter(|member| *member != hub));
-        let mut conditions = with_slow_disks(5, &others, 2_000);
+        let mut conditions = with_slow_disks(5, &others, 3_000);
         power_off(&mut conditions, leader);
         // An election begins and fails. The slow members then wait longer for its end than the hub.
-        hold(testbed, conditions.clone(), Duration::from_secs(3)).await;
+        let election = Duration::from_millis(election_ms);
+        hold(testbed, conditions.clone(), election).await;
         settle(testbed, star(conditions, hub, LinkFault::Cut), false).await?;
         let terms = testbed.leader.1 - term;
         let what = format!("the failed election, the nominee and the hub have taken {terms} terms");
         ensure(terms <= 3, "liveness-progress", what)?;
+        let nominees = testbed.cluster.oracle.candidates(term + 2);
+        let what = format!("{nominees} nominees have campaigned in one term");
+        ensure(nominees <= 1, "liveness-progress", what)?;
         settle(testbed, Conditions::healthy(5), true).await?;
     }
     Ok(())
@@ -267,8 +271,15 @@ async fn slow_hub_gets_the_log_from_a_member_that_cannot_commit(testbed: &mut Te
 async fn snapshot_from_a_frozen_leader_does_not_hold_up_the_next(testbed: &mut Testbed) -> Checked {
     let [leader, behind, _] = roles(testbed);
     let mut conditions = Conditions::healthy(3);
-    conditions.machines[behind].process = Process::Paused;
+    conditions.machines[behind].process = Process::Killed;
     hold(testbed, conditions, Duration::from_secs(60)).await;
+    // The follower starts out of the leader's reach, and freezes before the leader calls it.
+    let mut conditions = Conditions::healthy(3);
+    conditions.set_link(leader, behind, LinkFault::Cut);
+    hold(testbed, conditions, Duration::from_secs(5)).await;
+    let mut conditions = Conditions::healthy(3);
+    conditions.machines[behind].process = Process::Paused;
+    hold(testbed, conditions, Duration::from_secs(3)).await;
     // The follower now reads the offer of a snapshot, whose files never come.
     let mut conditions = Conditions::healthy(3);
     conditions.machines[leader].process = Process::Paused;

@@ -5,8 +5,8 @@
 
 pub mod timeline;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -277,6 +277,13 @@ impl Oracle {
                 state.report_violation("double-vote", detail, &self.trace);
             }
         }
+    }
+
+    /// Returns how many members have requested votes in `term`.
+    pub fn candidates(&self, term: u64) -> usize {
+        let state = self.lock();
+        let votes = state.votes.iter().filter(|((_, it), _)| *it == term);
+        BTreeSet::from_iter(votes.map(|(_, candidate)| candidate)).len()
     }
 
     /// Inspects a member's current state and checks the invariants.
