@@ -18,7 +18,7 @@ use crate::storage::Target;
 use crate::util::conditions::set_condition;
 use crate::util::env::EnvExt as _;
 use crate::verbs::commit::{CommitOutcome, PreparedWrite};
-use crate::verbs::retry::{MAX_WRITE_ATTEMPTS, contention_error};
+use crate::verbs::retry::{attempts, contention_error};
 use crate::verbs::update::DerivedUpdate;
 
 /// A PDB with more than this many entries in `disruptedPods` rejects further evictions.
@@ -44,7 +44,7 @@ impl Subresources {
                 "name in URL does not match name in Eviction object",
             ));
         }
-        for _ in 0..MAX_WRITE_ATTEMPTS {
+        for () in attempts(&*self.env) {
             let mut current = self.storage.read_fresh(target).await?;
             let pod = current
                 .value

@@ -22,6 +22,7 @@ use kontiki_registry::status::Status;
 use kontiki_tree::Value;
 
 use super::commit::{CommitOutcome, PreparedWrite, is_at_revision};
+use super::retry::attempts;
 use super::state::Verbs;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
@@ -31,9 +32,6 @@ use crate::storage::key_write::{KeyOp, KeyWrite};
 use crate::storage::versions::to_storage_version;
 use crate::storage::{Target, codec};
 
-/// How many times a write is attempted if it conflicts on a quota. Each conflict means that a write
-/// on another server succeeded.
-const MAX_QUOTA_ATTEMPTS: usize = 64;
 /// How long a write waits for the status of a new or changed quota to be calculated. After that,
 /// the old status applies.
 const QUOTA_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -154,7 +152,7 @@ impl Verbs {
         let _quota_locks = self.locks.quotas.lock_all(&namespaces).await;
         let resource_type = self.storage.builtin_type("", "v1", "resourcequotas");
         let mut quotas = self.read_quotas(&namespaces).await?;
-        for _ in 0..MAX_QUOTA_ATTEMPTS {
+        for () in attempts(&*self.env) {
             let mut extra_writes = charge_quotas(&resource_type, quotas, writes, &context)?;
             extra_writes.extend(touches.iter().cloned());
             match self.commit_with(writes, &extra_writes, options).await? {

@@ -1,12 +1,18 @@
-//! The limit on how often a write is prepared again after a conflict.
+//! How long a write is prepared again after conflicts.
 
 use kontiki_base::Code;
+use kontiki_base::env::Env;
 use kontiki_registry::status::Status;
 
+use crate::request::request_info::REQUEST_TIMEOUT;
 use crate::storage::Target;
 
-/// How many times a conflicting write is attempted before the client gets an error.
-pub(crate) const MAX_WRITE_ATTEMPTS: usize = 16;
+/// Yields once for each attempt of a write. As in Kubernetes, only the request's time limits them,
+/// because each conflict means that another write has succeeded.
+pub(crate) fn attempts(env: &dyn Env) -> impl Iterator<Item = ()> + Send {
+    let start = env.now_mono();
+    std::iter::from_fn(move || (env.now_mono().since(start) < REQUEST_TIMEOUT).then_some(()))
+}
 
 /// Returns the error for a write that conflicted on every attempt.
 pub(crate) fn contention_error(target: &Target) -> Status {

@@ -12,7 +12,7 @@ use kontiki_tree::Value;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
 use super::create::NewObject;
-use super::retry::{MAX_WRITE_ATTEMPTS, contention_error};
+use super::retry::{attempts, contention_error};
 use super::state::Verbs;
 use crate::admission::Admitted;
 use crate::admission::chain::{AdmittedObject, Attributes};
@@ -125,7 +125,9 @@ impl Verbs {
     ) -> Result<WriteResult> {
         let mut current = self.read_for_admission(&update.target).await?;
         let _service_lock = self.lock_service_writes(&update.target.resource_type).await;
-        for _ in 0..MAX_WRITE_ATTEMPTS {
+        let mut conflicts = 0;
+        let mut _object_lock = None;
+        for () in attempts(&*self.env) {
             let prepared = match self
                 .prepare_any_update(user, update, admitted, &current, options)
                 .await
@@ -153,6 +155,15 @@ impl Verbs {
                     return Ok(prepared.into_result(Some(revision)));
                 }
                 CommitOutcome::Conflict(mut states) => {
+                    conflicts += 1;
+                    // The first conflict usually means only that the cache was stale.
+                    if conflicts == 2
+                        && let Some(lock) = self.lock_object(&update.target).await
+                    {
+                        _object_lock = Some(lock);
+                        current = self.read_fresh(&update.target).await?;
+                        continue;
+                    }
                     current = self
                         .decode_live(
                             &update.target.resource_type,

@@ -23,6 +23,7 @@ mod claim_status_permissions;
 mod common;
 mod component_statuses;
 mod connections;
+mod contention;
 mod conversion;
 mod crd_observed_generation;
 mod crds;

@@ -19,7 +19,7 @@ use crate::helpers::assert_rejected;
 const NAMESPACE: &str = "/api/v1/namespaces/default";
 
 /// Creates the quota `q` and initializes its status as the quota controller would.
-async fn create_quota(server: &Server, hard: Value) {
+pub(crate) async fn create_quota(server: &Server, hard: Value) {
     let (code, created) = server
         .post(
             &format!("{NAMESPACE}/resourcequotas"),
