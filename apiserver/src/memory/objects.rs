@@ -73,6 +73,36 @@ pub(crate) async fn reserve_stored(key: &Bytes, size: impl FnOnce() -> usize) ->
     }
 }
 
+/// The memory that a write has before its first attempt.
+pub(crate) struct Checkpoint {
+    reservation: Reservation,
+    for_objects: usize,
+}
+
+impl Checkpoint {
+    pub(crate) fn new() -> Self {
+        Self {
+            reservation: Reservation::begin(),
+            for_objects: reserved_for_objects(),
+        }
+    }
+
+    /// Releases what the attempts so far have reserved, except for what the next does not reserve
+    /// again.
+    pub(crate) fn rewind(&self) {
+        let growth = reserved_for_objects().saturating_sub(self.for_objects);
+        self.reservation.shrink_to(growth);
+    }
+}
+
+/// Returns the bytes that [`reserve`] remembers for the current write.
+fn reserved_for_objects() -> usize {
+    Meter::current().map_or(0, |meter| {
+        let objects = meter.objects();
+        KEPT_COPIES * objects.stored.values().sum::<usize>() + objects.scratch_bytes
+    })
+}
+
 /// Decodes a submitted object or patch, for which `bound` bytes suffice, and reserves memory for
 /// the write to work on it.
 pub(crate) async fn decode(bound: usize, decode: impl FnOnce() -> Result<Value>) -> Result<Value> {

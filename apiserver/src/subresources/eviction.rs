@@ -18,7 +18,7 @@ use crate::storage::Target;
 use crate::util::conditions::set_condition;
 use crate::util::env::EnvExt as _;
 use crate::verbs::commit::{CommitOutcome, PreparedWrite};
-use crate::verbs::retry::{attempts, contention_error};
+use crate::verbs::retry::{Attempts, contention_error};
 use crate::verbs::update::DerivedUpdate;
 
 /// A PDB with more than this many entries in `disruptedPods` rejects further evictions.
@@ -44,7 +44,8 @@ impl Subresources {
                 "name in URL does not match name in Eviction object",
             ));
         }
-        for () in attempts(&*self.env) {
+        let mut attempts = Attempts::new(&*self.env);
+        while attempts.next().await {
             let mut current = self.storage.read_fresh(target).await?;
             let pod = current
                 .value

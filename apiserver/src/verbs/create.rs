@@ -11,7 +11,7 @@ use kontiki_registry::write_preconditions::{self, WriteDecision, WriteVerb};
 use kontiki_tree::Value;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
-use super::retry::{attempts, contention_error};
+use super::retry::{Attempts, contention_error};
 use super::state::Verbs;
 use crate::admission::chain::{AdmittedObject, Attributes};
 use crate::admission::inputs::AdmissionInputs;
@@ -46,7 +46,8 @@ impl Verbs {
             && !str_at(&new.body, &["metadata", "generateName"]).is_empty();
         let _service_lock = self.lock_service_writes(&new.target.resource_type).await;
         let mut name_attempts = 0;
-        for () in attempts(&*self.env) {
+        let mut attempts = Attempts::new(&*self.env);
+        while attempts.next().await {
             let prepared = self.prepare_create(user, new, options).await?;
             let resource_type = &prepared.target.resource_type;
             let existing = if options.dry_run {

@@ -10,7 +10,7 @@ use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
-use super::retry::{attempts, contention_error};
+use super::retry::{Attempts, contention_error};
 use super::state::Verbs;
 use crate::admission::Admitted;
 use crate::error::Result;
@@ -70,7 +70,8 @@ impl Verbs {
     ) -> Result<WriteResult> {
         let mut current = self.read_for_admission(target).await?;
         let dry_run = delete_options.dry_run || options.dry_run;
-        for () in attempts(&*self.env) {
+        let mut attempts = Attempts::new(&*self.env);
+        while attempts.next().await {
             let prepared = match self
                 .prepare_delete(user, target, &current, delete_options, options)
                 .await

@@ -22,7 +22,7 @@ use kontiki_registry::status::Status;
 use kontiki_tree::Value;
 
 use super::commit::{CommitOutcome, PreparedWrite, is_at_revision};
-use super::retry::attempts;
+use super::retry::Attempts;
 use super::state::Verbs;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
@@ -152,7 +152,8 @@ impl Verbs {
         let _quota_locks = self.locks.quotas.lock_all(&namespaces).await;
         let resource_type = self.storage.builtin_type("", "v1", "resourcequotas");
         let mut quotas = self.read_quotas(&namespaces).await?;
-        for () in attempts(&*self.env) {
+        let mut attempts = Attempts::new(&*self.env);
+        while attempts.next().await {
             let mut extra_writes = charge_quotas(&resource_type, quotas, writes, &context)?;
             extra_writes.extend(touches.iter().cloned());
             match self.commit_with(writes, &extra_writes, options).await? {

@@ -8,7 +8,7 @@ use kontiki_base::{Code, Revision};
 use kontiki_registry::json::str_at;
 
 use super::commit::{CommitOutcome, PreparedWrite};
-use super::retry::{attempts, contention_error};
+use super::retry::{Attempts, contention_error};
 use super::state::Verbs;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
@@ -69,7 +69,8 @@ impl Verbs {
         mut revision: Revision,
         options: &WriteOptions,
     ) -> Result<Revision> {
-        for () in attempts(&*self.env) {
+        let mut attempts = Attempts::new(&*self.env);
+        while attempts.next().await {
             delete.write.expected_revision = revision;
             let state = match self.commit(slice::from_ref(&delete), options).await? {
                 CommitOutcome::Committed(removed) => return Ok(removed),

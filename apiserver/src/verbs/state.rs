@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kontiki_base::env::Env;
 use kontiki_registry::resource_type::ResourceType;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::recent_revisions::RecentRevisions;
 use crate::admission::AdmissionChain;
@@ -13,7 +13,7 @@ use crate::authz::Authorizer;
 use crate::extensions::Converter;
 use crate::memory::NoWaiting;
 use crate::memory::allowance::Exhaustion;
-use crate::storage::{Storage, Target};
+use crate::storage::Storage;
 use crate::util::keyed_mutex::KeyedMutex;
 use crate::util::shutdown::Shutdown;
 
@@ -39,8 +39,6 @@ pub(crate) struct Verbs {
 pub(crate) struct WriteLocks {
     /// Serializes writes to each namespace that has a ResourceQuota.
     pub(super) quotas: KeyedMutex,
-    /// Serializes the updates of each object that have conflicted repeatedly.
-    objects: KeyedMutex,
     /// Held while a Service is written.
     services: Mutex<()>,
     /// Held while a key is written only to advance the store's revision.
@@ -61,19 +59,5 @@ impl Verbs {
         } else {
             None
         }
-    }
-
-    /// Makes an update wait for this server's others of the same object. Otherwise N of them would
-    /// need N * N / 2 transactions. Takes no lock if webhooks or policies may apply, because a
-    /// webhook may itself write the object.
-    pub(super) async fn lock_object(
-        &self,
-        target: &Target,
-    ) -> Option<(OwnedMutexGuard<()>, NoWaiting)> {
-        if self.admission.dynamic.may_apply_to(&target.resource_type) {
-            return None;
-        }
-        let key = String::from_utf8_lossy(&target.key()).into_owned();
-        Some((self.locks.objects.lock(&key).await, NoWaiting::begin()))
     }
 }

@@ -12,7 +12,7 @@ use kontiki_registry::status::Status;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
 use super::create::NewObject;
-use super::retry::attempts;
+use super::retry::Attempts;
 use super::state::Verbs;
 use super::update::{DerivedUpdate, Update};
 use crate::audit::context::in_operation;
@@ -166,7 +166,8 @@ impl Verbs {
                     .dynamic
                     .may_apply_to(&write.target().resource_type)
             });
-        for () in attempts(&*self.env) {
+        let mut attempts = Attempts::new(&*self.env);
+        while attempts.next().await {
             let conditions = self.evaluate_checks(checks).await?;
             let mut prepared = match self.prepare_all(user, writes, from_store).await {
                 Err(_) if !from_store => {

@@ -12,7 +12,7 @@ use kontiki_tree::Value;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
 use super::create::NewObject;
-use super::retry::{attempts, contention_error};
+use super::retry::{Attempts, contention_error};
 use super::state::Verbs;
 use crate::admission::Admitted;
 use crate::admission::chain::{AdmittedObject, Attributes};
@@ -125,9 +125,8 @@ impl Verbs {
     ) -> Result<WriteResult> {
         let mut current = self.read_for_admission(&update.target).await?;
         let _service_lock = self.lock_service_writes(&update.target.resource_type).await;
-        let mut conflicts = 0;
-        let mut _object_lock = None;
-        for () in attempts(&*self.env) {
+        let mut attempts = Attempts::new(&*self.env);
+        while attempts.next().await {
             let prepared = match self
                 .prepare_any_update(user, update, admitted, &current, options)
                 .await
@@ -155,15 +154,6 @@ impl Verbs {
                     return Ok(prepared.into_result(Some(revision)));
                 }
                 CommitOutcome::Conflict(mut states) => {
-                    conflicts += 1;
-                    // The first conflict usually means only that the cache was stale.
-                    if conflicts == 2
-                        && let Some(lock) = self.lock_object(&update.target).await
-                    {
-                        _object_lock = Some(lock);
-                        current = self.read_fresh(&update.target).await?;
-                        continue;
-                    }
                     current = self
                         .decode_live(
                             &update.target.resource_type,

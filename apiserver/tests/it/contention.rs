@@ -1,7 +1,6 @@
 //! Writes that conflict with others. As in Kubernetes, they are retried until the request times out.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -12,6 +11,7 @@ use kontiki_base::{BoxFuture, LeaseId, Revision, Term};
 use kontiki_mvcc::LocalKv;
 use kontiki_tree::{Value, json};
 use kontiki_wait::pace;
+use tokio::time::Instant;
 
 use crate::common::{Pki, Server, config};
 use crate::quotas::create_quota;
@@ -22,7 +22,6 @@ const COMMIT_TIME: Duration = Duration::from_millis(2);
 /// A store whose commits take time, and in which another writer can get ahead of them.
 struct ContendedKv {
     kv: LocalKv,
-    transactions: AtomicUsize,
     /// A part of the keys that the other writer changes, and how many more times it does so.
     rival: parking_lot::Mutex<(&'static str, usize)>,
 }
@@ -34,7 +33,6 @@ impl ContendedKv {
         let mut config = config(&pki, &kv);
         let store = Arc::new(Self {
             kv: kv.clone(),
-            transactions: AtomicUsize::new(0),
             rival: parking_lot::Mutex::default(),
         });
         config.kv = store.clone();
@@ -63,23 +61,24 @@ impl ContendedKv {
         self.kv.txn(rewrite, None).await.map(drop)
     }
 
-    /// Checks that `request` succeeds although it loses 100 times on the key that contains `part`.
+    /// Checks that `request` succeeds although it loses 18 times on the key that contains `part`.
     async fn assert_outlasts(
         &self,
         part: &'static str,
         request: impl Future<Output = (u16, Value)>,
     ) {
-        *self.rival.lock() = (part, 100);
+        *self.rival.lock() = (part, 18);
+        let start = Instant::now();
         let (code, response) = request.await;
         assert!(matches!(code, 200 | 201), "{part}: {response}");
         assert_eq!(self.rival.lock().1, 0, "{part}");
+        assert!(start.elapsed() > Duration::from_secs(1), "{part}");
     }
 }
 
 impl Kv for ContendedKv {
     fn txn(&self, txn: Txn, fence: Option<Term>) -> BoxFuture<'_, Result<TxnRes, KvError>> {
         Box::pin(async move {
-            self.transactions.fetch_add(1, Ordering::Relaxed);
             pace(COMMIT_TIME).await;
             self.get_ahead_of(&txn).await?;
             self.kv.txn(txn, fence).await
@@ -110,26 +109,23 @@ fn named(name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn concurrent_patches_of_one_object_need_a_few_transactions_each() {
-    const PATCHES: usize = 100;
-    let (store, server) = ContendedKv::start().await;
+async fn fifty_concurrent_patches_of_one_object_succeed() {
+    const PATCHES: usize = 50;
+    let (_, server) = ContendedKv::start().await;
     let config_maps = format!("{NAMESPACE}/configmaps");
     server.post(&config_maps, &named("a")).await;
     let path = format!("{config_maps}/a");
-    let before = store.transactions.load(Ordering::Relaxed);
     let patches = Vec::from_iter((0..PATCHES).map(|n| json!({"data": {format!("k{n}"): "x"}})));
     let requests = patches.iter().map(|patch| server.merge_patch(&path, patch));
     for (code, response) in join_all(requests).await {
         assert_eq!(code, 200, "{response}");
     }
-    let transactions = store.transactions.load(Ordering::Relaxed) - before;
-    assert!(transactions <= 6 * PATCHES, "{transactions} transactions");
     let (_, object) = server.get(&path).await;
     assert_eq!(object["data"].as_object().unwrap().len(), PATCHES);
 }
 
 #[tokio::test]
-async fn each_verb_outlasts_a_hundred_conflicts() {
+async fn each_verb_outlasts_many_conflicts_and_backs_off() {
     let (store, server) = ContendedKv::start().await;
     let config_maps = format!("{NAMESPACE}/configmaps");
     let path = format!("{config_maps}/a");
