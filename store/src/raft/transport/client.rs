@@ -272,10 +272,7 @@ impl NetSnapshot<C> for PeerClient {
         let address = self.address();
         let send = snapshot::send(&self.network, self.to, &address, vote_and_log_id, engine);
         match futures::future::select(pin!(send), pin!(cancel)).await {
-            // openraft retries without logging the failure.
-            Either::Left((result, _)) => result.inspect_err(
-                |error| tracing::info!(to = %self.to, %error, "failed to send snapshot"),
-            ),
+            Either::Left((result, _)) => result,
             Either::Right((closed, _)) => Err(closed.into()),
         }
     }

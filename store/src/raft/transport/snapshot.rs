@@ -133,21 +133,34 @@ impl SnapshotOffer {
 /// Sends the engine's state to a member and waits until the member has installed it.
 ///
 /// A recently interrupted transfer to that member resumes with its original checkpoint, unless that
-/// is older than `min_log_id`, which openraft assumes the receiver has afterwards. Otherwise the
+/// is older than the log ID, which openraft assumes the receiver has afterwards. Otherwise the
 /// current state is sent.
 pub(crate) async fn send(
     network: &Network,
     to: MemberId,
     addr: &str,
-    (vote, min_log_id): (Vote, Option<LogId>),
+    vote_and_log_id: (Vote, Option<LogId>),
     engine: Arc<dyn Engine>,
 ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
     // Connect first, so that no checkpoint is created and retained for an unreachable member.
-    let mut stream = network
-        .net
-        .open(to, addr, PeerRpc::Snapshot)
-        .await
-        .map_err(|e| streaming_error(&e))?;
+    let opening = network.net.open(to, addr, PeerRpc::Snapshot);
+    let stream = opening.await.map_err(|error| {
+        // This repeats many times a second for as long as the member is down.
+        tracing::debug!(%to, %error, "cannot connect to send a snapshot");
+        streaming_error(&error)
+    })?;
+    let sent = send_on(network, to, stream, vote_and_log_id, engine).await;
+    // openraft retries without logging the failure.
+    sent.inspect_err(|error| tracing::info!(%to, %error, "failed to send snapshot"))
+}
+
+async fn send_on(
+    network: &Network,
+    to: MemberId,
+    mut stream: Box<dyn PeerStream>,
+    (vote, min_log_id): (Vote, Option<LogId>),
+    engine: Arc<dyn Engine>,
+) -> Result<SnapshotResponse<C>, StreamingError<C>> {
     let outgoing = match network.transfers.resume_outgoing(to, min_log_id) {
         Some(existing) => existing,
         None => {
