@@ -227,6 +227,7 @@ catalogue! {
     "M147" "store/src/raft/leadership/nomination.rs" "two nominees split the votes of one term", "Raft's election restriction" => "liveness-progress";
     "M148" "store/src/raft/leadership/transfer.rs" "leadership is transferred to a member whose log is behind", "Kontiki 0.4.0" => "liveness-progress" | "liveness-needless-election";
     "M149" "src/server/src/fitness/judge.rs" "a leader with a slow disk gives way to a server that hands back", "Kontiki 0.4.0" => "liveness-needless-election" | "liveness-needless-move";
+    "M150" "store/src/raft/leadership/nomination.rs" "a nominee keeps leading a quorum that cannot commit", "a disk that hangs" => "liveness-progress";
 }
 
 #[cfg(test)]

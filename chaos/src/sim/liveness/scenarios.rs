@@ -65,6 +65,7 @@ scenarios! {
     3 Servers: only_server_with_the_webhook_leads_although_its_disk_is_slow,
     3 ServersAndWitness: server_that_the_leader_cannot_call_gets_no_clients,
     3 ServersAndWitness: witness_with_the_latest_entries_leads_and_hands_over,
+    5 Stores: nominee_whose_quorum_has_a_hung_disk_hands_over_at_once,
 }
 
 fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
@@ -227,12 +228,31 @@ async fn only_member_with_links_becomes_the_leader(testbed: &mut Testbed) -> Che
 
 async fn only_member_with_links_leads_although_its_log_is_behind(testbed: &mut Testbed) -> Checked {
     let hub = leave_one_behind(testbed).await;
-    let mut conditions = star(Conditions::healthy(5), hub, LinkFault::Cut);
+    let conditions = star(Conditions::healthy(5), hub, LinkFault::Cut);
+    ensure_hub_leads(testbed, conditions, hub, 6).await
+}
+
+async fn nominee_whose_quorum_has_a_hung_disk_hands_over_at_once(testbed: &mut Testbed) -> Checked {
+    let [_, _, hung, first, second] = roles(testbed);
+    let hub = leave_one_behind(testbed).await;
+    let mut conditions = Conditions::healthy(5);
+    conditions.machines[hung].fsync = None;
+    conditions.set_link(first, second, LinkFault::Cut);
+    ensure_hub_leads(testbed, conditions, hub, 15).await
+}
+
+/// Powers off the leader, and checks that a nominee leads only briefly before `hub` does.
+async fn ensure_hub_leads(
+    testbed: &mut Testbed,
+    mut conditions: Conditions,
+    hub: usize,
+    seconds: u64,
+) -> Checked {
     let old_leader = testbed.leader.0;
     power_off(&mut conditions, old_leader);
     testbed.apply(conditions.clone()).await;
     let is_nominee = |it: &Testbed| ![old_leader, hub].contains(&it.leader.0);
-    ensure_shorter(time_with(testbed, 6, is_nominee).await, 600)?;
+    ensure_shorter(time_with(testbed, seconds, is_nominee).await, 600)?;
     let has_ended = testbed.leader.0 == hub;
     ensure(has_ended, "liveness-progress", "the hub does not lead")?;
     settle(testbed, conditions, false).await.map(drop)

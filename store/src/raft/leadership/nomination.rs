@@ -20,9 +20,8 @@ use openraft::raft::VoteRequest;
 use super::pre_vote::{self, Answers};
 use super::{survey, transfer};
 use crate::raft::inner::Inner;
-use crate::raft::task::with_timeout;
 use crate::raft::transport::relay::Hub;
-use crate::raft::types::{Membership, TypeConfig, is_quorum};
+use crate::raft::types::{self, Membership, TypeConfig, is_quorum};
 use crate::raft::wire::admin::{AdminRequest, decode_reply};
 
 /// A nominee that has not campaigned within this time is replaced. It first waits for the last
@@ -115,7 +114,7 @@ impl Nominator {
 }
 
 /// If this member has won `term` as a nominee, transfers leadership as soon as the hub has its log,
-/// unless it reaches a quorum after all.
+/// unless it can commit after all.
 pub(super) async fn pass_to_hub(inner: &Inner, term: u64) {
     let Some(hub) = inner.nomination.hub(term) else {
         return;
@@ -126,18 +125,25 @@ pub(super) async fn pass_to_hub(inner: &Inner, term: u64) {
         let has_term = metrics.vote.leader_id.term == term && !inner.lease.has_passed(term);
         metrics.state.is_leader() && has_term && !inner.is_stopped()
     };
+    // A quorum that answers heartbeats is not enough, because members whose disks hang do so too.
+    let has_committed = || {
+        let applied = inner.raft.metrics().borrow_watched().last_applied;
+        types::pos_or_zero(applied).term.get() == term
+    };
     while is_leading() {
-        let pause = inner.env.sleep(inner.timings.heartbeat);
-        let confirming = inner.confirm_leadership(Term::new(term));
-        let confirmed = with_timeout(&*inner.env, inner.timings.heartbeat, confirming).await;
-        if confirmed == Some(true) {
+        // Mutant M150: a nominee keeps leading a quorum that cannot commit.
+        if mutant!("M150", has_committed(), {
+            let confirming = inner.confirm_leadership(Term::new(term));
+            let timeout = inner.timings.heartbeat;
+            crate::raft::task::with_timeout(&*inner.env, timeout, confirming).await == Some(true)
+        }) {
             return inner.nomination.clear();
         }
         if is_leading() && transfer::matched_in_term(inner, hub.id).is_some() {
             inner.nomination.clear();
             return transfer::resign_to(inner, hub.id, HandOver::Unreachable).await;
         }
-        pause.await;
+        inner.env.sleep(inner.timings.heartbeat).await;
     }
 }
 
