@@ -82,8 +82,8 @@ pub enum ChaosCommand {
     ///
     /// Requires root.
     ///
-    /// Exit codes: 0 if Kontiki was never without writes for more than 2 s longer than etcd; 1 if it
-    /// was; 2 if a scenario could not be carried out.
+    /// Exit codes: 0 if Kontiki was never without writes for more than 2 s longer than etcd, or had no
+    /// more elections and lost Leases; 1 otherwise; 2 if a scenario could not be carried out.
     Compare(WithOutput<crate::real::compare::CompareArgs>),
     /// Run the checks again on a recorded run
     ///

@@ -1,9 +1,15 @@
 //! `kontiki chaos compare`: gives `kontiki store` and etcd the same drawn faults at the same time, and
 //! compares how long each takes no writes.
 //!
-//! - `store`: one store's members, network and disks, and the faults on them.
+//! - `hosts`: one cluster's network and disks.
+//! - `store`: one store's members, and the faults on them.
 //! - `writers`: the clients, and the time without a write.
+//! - `control_plane`: Kontiki servers, or kube-apiservers with etcd.
+//! - `leases`: controllers that renew their Leases while those have slow disks.
 
+mod control_plane;
+mod hosts;
+mod leases;
 mod store;
 mod writers;
 
@@ -33,6 +39,11 @@ pub struct CompareArgs {
     #[arg(long, value_name = "FILE")]
     pub etcd: PathBuf,
 
+    /// Compare servers with this kube-apiserver instead: count the elections and lost Leases on
+    /// slow disks
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "from"])]
+    pub kube_apiserver: Option<PathBuf>,
+
     /// Number of scenarios to run. Each seed draws one
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     pub seeds: u32,
@@ -60,6 +71,7 @@ pub async fn run(args: &CompareArgs) -> Result<CommandResult> {
         "cannot create network namespaces and FUSE mounts: run this command as root"
     );
     check_binary("--etcd", Some(&args.etcd))?;
+    check_binary("--kube-apiserver", args.kube_apiserver.as_deref())?;
     check_binary("--program", args.program.as_deref())?;
     let kontiki = args
         .program
@@ -70,16 +82,28 @@ pub async fn run(args: &CompareArgs) -> Result<CommandResult> {
         std::path::absolute(&args.etcd)?,
     ];
     collect_garbage(true).await?;
+    let comparing = async {
+        match &args.kube_apiserver {
+            Some(apiserver) => {
+                let apiserver = std::path::absolute(apiserver)?;
+                leases::compare(&binaries, &apiserver, args.duration).await
+            }
+            None => compare_stores(&binaries, args).await,
+        }
+    };
+    tokio::select! {
+        result = Box::pin(comparing) => result,
+        () = terminated() => Err(Interrupted.into()),
+    }
+}
+
+async fn compare_stores(binaries: &[PathBuf; 2], args: &CompareArgs) -> Result<CommandResult> {
     let mut scenarios = Vec::new();
     let mut failed = Vec::new();
     let mut totals = [Duration::ZERO; 2];
-    let mut interrupt = std::pin::pin!(terminated());
     for seed in (0..args.seeds).map(|n| args.from.wrapping_add(n.into())) {
         let conditions = draw_with_progress(seed);
-        let measured = tokio::select! {
-            measured = measure(&binaries, &conditions, args.duration) => measured,
-            () = &mut interrupt => Err(Interrupted.into()),
-        };
+        let measured = measure(binaries, &conditions, args.duration).await;
         let [kontiki, etcd] = measured.with_context(|| format!("seed {seed}"))?;
         let has_failed = kontiki > etcd + TOLERANCE;
         let mark = if has_failed { "FAILED " } else { "" };

@@ -1,82 +1,53 @@
-//! A cluster of `kontiki store` or etcd, each member with its own network namespace and FUSE disk.
+//! A cluster of `kontiki store` or etcd, and the drawn faults on it.
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kontiki_base::env::Env as _;
 use kontiki_local::launch::store::{LocalStore, StoreKind};
-use kontiki_proto::env::SystemEnv;
 use nix::sys::signal::Signal;
-use tokio::runtime::Runtime;
 
+use super::hosts::{self, Hosts};
 use super::writers::Writers;
-use crate::real::disk::faulty_fs::{DiskFaults, FaultyFs};
-use crate::real::net::{self, Net};
-use crate::real::system::run_scope::{RUN_ID_ENV_VAR, RunScope};
-use crate::real::system::watchdog::Watchdog;
+use crate::real::net::Net;
 use crate::sim::liveness::{Conditions, LinkFault, Process, SMALL_PACKET_BYTES, best_commit_time};
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
-/// Dropping the store removes everything that it has created.
+/// The members are dropped before their hosts.
 pub(super) struct Store {
-    scope: RunScope,
-    watchdog: Watchdog,
-    disks: Vec<FaultyFs>,
-    /// The threads in the clients' network namespace.
-    clients: Option<Runtime>,
-    members: Option<LocalStore>,
-    writers: Option<Arc<Writers>>,
+    members: LocalStore,
+    writers: Arc<Writers>,
+    hosts: Hosts,
 }
 
-fn netns(member: usize) -> String {
-    format!("s{}", member + 1)
+/// Starts a member on each host, and does not wait until it is ready.
+pub(super) fn start_members(hosts: &Hosts, kind: StoreKind, binary: &Path) -> Result<LocalStore> {
+    let dir = tempfile::tempdir_in(&hosts.scope.dir)?;
+    let mut store = LocalStore::plan(kind, hosts.disks.len(), dir)?;
+    for (index, member) in store.members.iter_mut().enumerate() {
+        member.client = SocketAddr::from((hosts::address(index), CLIENT_PORT));
+        member.peer = SocketAddr::from((hosts::address(index), PEER_PORT));
+        // The log is next to the data directory, and must not be on the faulty disk.
+        std::os::unix::fs::symlink(hosts.data_dir(index), &member.data_dir)?;
+    }
+    for index in 0..hosts.disks.len() {
+        store.start(index, hosts.command(index, binary), &[])?;
+    }
+    Ok(store)
 }
 
 impl Store {
     /// Starts a cluster, and waits until every member takes writes.
     pub(super) async fn start(kind: StoreKind, binary: &Path, count: usize) -> Result<Self> {
-        let scope = RunScope::new(SystemEnv::new().random_u64())?;
-        let mut store = Self {
-            watchdog: Watchdog::start(&scope).context("cannot start the watchdog process")?,
-            scope,
-            disks: Vec::new(),
-            clients: None,
-            members: None,
-            writers: None,
-        };
-        let net = Net::create(&store.scope, &Vec::from_iter((0..count).map(netns)))?;
-        let dir = tempfile::tempdir_in(&store.scope.dir)?;
-        let members = store.members.insert(LocalStore::plan(kind, count, dir)?);
-        for (index, member) in members.members.iter_mut().enumerate() {
-            let ip = net::address(&netns(index));
-            member.client = SocketAddr::from((ip, CLIENT_PORT));
-            member.peer = SocketAddr::from((ip, PEER_PORT));
-            let mount_point = store.scope.dir.join(netns(index));
-            std::fs::create_dir(&mount_point)?;
-            let disk =
-                FaultyFs::mount_cached(&mount_point).context("cannot mount a FUSE file system")?;
-            store.disks.push(disk);
-            // The log is next to the data directory, and must not be on the faulty disk.
-            std::fs::create_dir(mount_point.join("data"))?;
-            std::os::unix::fs::symlink(mount_point.join("data"), &member.data_dir)?;
-        }
-        for index in 0..count {
-            let nsenter = net.nsenter_args(&netns(index));
-            let mut command = Command::new(&nsenter[0]);
-            command.args(&nsenter[1..]).arg(binary);
-            command.env(RUN_ID_ENV_VAR, &store.scope.id);
-            members.start(index, command, &[])?;
-        }
+        let hosts = Hosts::create(count)?;
+        let mut members = start_members(&hosts, kind, binary)?;
         let addresses = members.members.iter().map(|member| member.client).collect();
-        let clients = store.clients.insert(net.client_runtime()?);
-        let connecting = clients.spawn(Writers::connect(addresses));
+        let connecting = hosts.clients()?.spawn(Writers::connect(addresses));
         let mut writers = None;
         let ready = async {
             writers = Some(connecting.await??);
@@ -85,8 +56,11 @@ impl Store {
         let first = members.members[0].process.as_mut();
         let waited = first.context("no member runs")?.wait_until(ready).await;
         waited.with_context(|| format!("cannot start {}", binary.display()))?;
-        store.writers = writers.map(Arc::new);
-        Ok(store)
+        Ok(Self {
+            members,
+            writers: Arc::new(writers.context("the store has not started")?),
+            hosts,
+        })
     }
 
     /// Applies `conditions`, in which n0 is the leader, and returns the time without a write.
@@ -95,9 +69,8 @@ impl Store {
         conditions: &Conditions,
         duration: Duration,
     ) -> Result<Duration> {
-        let started = self.clients.as_ref().zip(self.writers.clone());
-        let (clients, writers) = started.context("the store has not started")?;
-        let clients = clients.handle().clone();
+        let clients = self.hosts.clients()?;
+        let writers = Arc::clone(&self.writers);
         let asking = Arc::clone(&writers);
         let leader = clients
             .spawn(async move { asking.leader().await })
@@ -113,7 +86,7 @@ impl Store {
     }
 
     fn apply(&mut self, conditions: &Conditions, index_of: impl Fn(usize) -> usize) -> Result<()> {
-        let address = |member| net::address(&netns(index_of(member)));
+        let address = |member| hosts::address(index_of(member));
         let links = conditions.links.iter().map(|((from, to), fault)| {
             let packets = match fault {
                 LinkFault::Cut => String::new(),
@@ -132,20 +105,19 @@ impl Store {
         let machines = || conditions.machines.iter().enumerate();
         let powered_off = machines().filter(|(_, it)| it.process == Process::PoweredOff);
         let silent = powered_off.map(|(member, _)| format!("ip saddr {}", address(member)));
-        Net::existing(&self.scope).drop_permanently(links.chain(silent))?;
-        let store = self.members.as_mut().context("the store has not started")?;
+        Net::existing(&self.hosts.scope).drop_permanently(links.chain(silent))?;
         for (member, machine) in machines() {
             let signal = match machine.process {
                 Process::Running => None,
                 Process::Paused => Some(Signal::SIGSTOP),
                 Process::Killed | Process::PoweredOff => Some(Signal::SIGKILL),
             };
-            let process = store.members[index_of(member)].process.as_mut();
+            let process = self.members.members[index_of(member)].process.as_mut();
             if let Some((process, signal)) = process.zip(signal) {
                 process.signal(signal)?;
                 continue;
             }
-            self.disks[index_of(member)].update_faults(|faults| {
+            self.hosts.disks[index_of(member)].update_faults(|faults| {
                 faults.fsync_delay = machine.fsync.unwrap_or_default();
                 faults.stall = machine.fsync.is_none();
             });
@@ -158,12 +130,12 @@ impl Store {
         if conditions.machines[0].process != Process::Running {
             return Ok(());
         }
-        let counters = self.disks[leader].counters();
+        let counters = self.hosts.disks[leader].counters();
         let hits = [&counters.slow, &counters.stalled].map(|count| count.load(Ordering::Relaxed));
         ensure!(hits != [0, 0], "no fsync of the leader was delayed");
         let mut links = conditions.links.iter();
         let is_cut = links.any(|((from, _), fault)| *from == 0 && *fault == LinkFault::Cut);
-        let dropped = Net::existing(&self.scope).counter("lost")?;
+        let dropped = Net::existing(&self.hosts.scope).counter("lost")?;
         ensure!(!is_cut || dropped > 0, "no packet was dropped");
         Ok(())
     }
@@ -171,22 +143,6 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        if let Some(clients) = self.clients.take() {
-            clients.shutdown_background();
-        }
-        // A process that waits for a stalled disk cannot be killed.
-        for disk in &self.disks {
-            disk.update_faults(|faults| *faults = DiskFaults::default());
-        }
-        self.members = None;
-        for disk in &self.disks {
-            if let Err(error) = disk.unmount() {
-                eprintln!("cannot unmount {}: {error}", disk.path().display());
-            }
-        }
-        if let Err(leftovers) = self.scope.remove(false) {
-            eprintln!("cleanup is incomplete: {leftovers}");
-        }
-        self.watchdog.shut_down();
+        self.hosts.repair_disks();
     }
 }
