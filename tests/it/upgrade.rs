@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod apply;
+mod maintenance;
 mod site;
 mod versions;
 mod witness;

@@ -18,7 +18,7 @@ pub(super) struct Site {
     installed: Vec<String>,
 }
 
-/// A request of `request_loop.py`. The times are in seconds.
+/// A request of `request_loop.py` or `open_loop.py`. The times are in seconds.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) start: f64,
@@ -121,15 +121,7 @@ impl Site {
     pub(super) fn stop_requests(&mut self, name: &str) -> Vec<Request> {
         self.wait_for_requests(name, 5);
         let log = self.run(ADMIN, &format!("kill ${name}_pid; cat {name}.log"));
-        let parse = |line: &str| {
-            let mut fields = line.splitn(3, ' ');
-            Some(Request {
-                start: fields.next()?.parse().ok()?,
-                duration: fields.next()?.parse().ok()?,
-                error: Some(fields.next()?.to_owned()).filter(|status| status != "ok"),
-            })
-        };
-        let requests = log.lines().filter_map(parse);
+        let requests = parse_requests(&log);
         requests
             .skip_while(|request| request.error.is_some())
             .collect()
@@ -147,6 +139,17 @@ impl Drop for Site {
             }
         }
     }
+}
+
+pub(super) fn parse_requests(log: &str) -> impl Iterator<Item = Request> {
+    log.lines().filter_map(|line| {
+        let mut fields = line.splitn(3, ' ');
+        Some(Request {
+            start: fields.next()?.parse().ok()?,
+            duration: fields.next()?.parse().ok()?,
+            error: Some(fields.next()?.to_owned()).filter(|status| status != "ok"),
+        })
+    })
 }
 
 pub(super) fn errors(requests: &[Request]) -> Vec<&str> {
