@@ -45,7 +45,7 @@ impl Subresources {
             ));
         }
         let mut attempts = Attempts::new(&*self.env);
-        while attempts.next().await {
+        while attempts.begin() {
             let mut current = self.storage.read_fresh(target).await?;
             let pod = current
                 .value

@@ -47,7 +47,7 @@ impl Verbs {
         let _service_lock = self.lock_service_writes(&new.target.resource_type).await;
         let mut name_attempts = 0;
         let mut attempts = Attempts::new(&*self.env);
-        while attempts.next().await {
+        while attempts.begin() {
             let prepared = self.prepare_create(user, new, options).await?;
             let resource_type = &prepared.target.resource_type;
             let existing = if options.dry_run {

@@ -71,7 +71,7 @@ impl Verbs {
         let mut current = self.read_for_admission(target).await?;
         let dry_run = delete_options.dry_run || options.dry_run;
         let mut attempts = Attempts::new(&*self.env);
-        while attempts.next().await {
+        while attempts.begin() {
             let prepared = match self
                 .prepare_delete(user, target, &current, delete_options, options)
                 .await

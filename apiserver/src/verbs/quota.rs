@@ -153,7 +153,7 @@ impl Verbs {
         let resource_type = self.storage.builtin_type("", "v1", "resourcequotas");
         let mut quotas = self.read_quotas(&namespaces).await?;
         let mut attempts = Attempts::new(&*self.env);
-        while attempts.next().await {
+        while attempts.begin() {
             let mut extra_writes = charge_quotas(&resource_type, quotas, writes, &context)?;
             extra_writes.extend(touches.iter().cloned());
             match self.commit_with(writes, &extra_writes, options).await? {

@@ -70,7 +70,7 @@ impl Verbs {
         options: &WriteOptions,
     ) -> Result<Revision> {
         let mut attempts = Attempts::new(&*self.env);
-        while attempts.next().await {
+        while attempts.begin() {
             delete.write.expected_revision = revision;
             let state = match self.commit(slice::from_ref(&delete), options).await? {
                 CommitOutcome::Committed(removed) => return Ok(removed),

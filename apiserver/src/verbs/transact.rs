@@ -167,7 +167,7 @@ impl Verbs {
                     .may_apply_to(&write.target().resource_type)
             });
         let mut attempts = Attempts::new(&*self.env);
-        while attempts.next().await {
+        while attempts.begin() {
             let conditions = self.evaluate_checks(checks).await?;
             let mut prepared = match self.prepare_all(user, writes, from_store).await {
                 Err(_) if !from_store => {

@@ -10,7 +10,7 @@ use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::{self, WriteDecision, WriteVerb};
 use kontiki_tree::Value;
 
-use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
+use super::commit::{CommitOutcome, PreparedWrite, WriteResult, is_at_revision};
 use super::create::NewObject;
 use super::retry::{Attempts, contention_error};
 use super::state::Verbs;
@@ -126,7 +126,7 @@ impl Verbs {
         let mut current = self.read_for_admission(&update.target).await?;
         let _service_lock = self.lock_service_writes(&update.target.resource_type).await;
         let mut attempts = Attempts::new(&*self.env);
-        while attempts.next().await {
+        while attempts.begin() {
             let prepared = match self
                 .prepare_any_update(user, update, admitted, &current, options)
                 .await
@@ -154,6 +154,11 @@ impl Verbs {
                     return Ok(prepared.into_result(Some(revision)));
                 }
                 CommitOutcome::Conflict(mut states) => {
+                    // Admission has read something from the cache that has changed since.
+                    let mut inputs = prepared.preconditions.iter();
+                    if inputs.any(|(key, revision)| !is_at_revision(&states, key, *revision)) {
+                        self.storage.sync_caches().await?;
+                    }
                     current = self
                         .decode_live(
                             &update.target.resource_type,

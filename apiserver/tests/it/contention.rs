@@ -11,7 +11,6 @@ use kontiki_base::{BoxFuture, LeaseId, Revision, Term};
 use kontiki_mvcc::LocalKv;
 use kontiki_tree::{Value, json};
 use kontiki_wait::pace;
-use tokio::time::Instant;
 
 use crate::common::{Pki, Server, config};
 use crate::quotas::create_quota;
@@ -61,18 +60,16 @@ impl ContendedKv {
         self.kv.txn(rewrite, None).await.map(drop)
     }
 
-    /// Checks that `request` succeeds although it loses 18 times on the key that contains `part`.
+    /// Checks that `request` succeeds although it loses 100 times on the key that contains `part`.
     async fn assert_outlasts(
         &self,
         part: &'static str,
         request: impl Future<Output = (u16, Value)>,
     ) {
-        *self.rival.lock() = (part, 18);
-        let start = Instant::now();
+        *self.rival.lock() = (part, 100);
         let (code, response) = request.await;
         assert!(matches!(code, 200 | 201), "{part}: {response}");
         assert_eq!(self.rival.lock().1, 0, "{part}");
-        assert!(start.elapsed() > Duration::from_secs(1), "{part}");
     }
 }
 
@@ -125,7 +122,7 @@ async fn fifty_concurrent_patches_of_one_object_succeed() {
 }
 
 #[tokio::test]
-async fn each_verb_outlasts_many_conflicts_and_backs_off() {
+async fn each_verb_outlasts_many_conflicts() {
     let (store, server) = ContendedKv::start().await;
     let config_maps = format!("{NAMESPACE}/configmaps");
     let path = format!("{config_maps}/a");
@@ -150,4 +147,42 @@ async fn each_verb_outlasts_many_conflicts_and_backs_off() {
     create_quota(&server, json!({"configmaps": "5"})).await;
     let charged = server.post(&config_maps, &a);
     store.assert_outlasts("/resourcequotas/", charged).await;
+}
+
+#[tokio::test]
+async fn attempts_do_not_add_up_their_memory() {
+    let (store, server) = ContendedKv::start().await;
+    let text = json!({"type": "string", "default": "x".repeat(10_000)});
+    let schema = json!({"type": "object", "properties": {"text": text}});
+    let crd = json!({
+        "metadata": {"name": "foos.ex.com"},
+        "spec": {
+            "group": "ex.com",
+            "scope": "Namespaced",
+            "names": {"kind": "Foo", "plural": "foos"},
+            "versions": [{
+                "name": "v1",
+                "served": true,
+                "storage": true,
+                "schema": {"openAPIV3Schema": schema},
+            }],
+        },
+    });
+    let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    let (code, response) = server.post(crds, &crd).await;
+    assert_eq!(code, 201, "{response}");
+    let foos = "/apis/ex.com/v1/namespaces/default/foos";
+    server.wait_for_object(foos, |code, _| code == 200).await;
+    let object =
+        |name| json!({"apiVersion": "ex.com/v1", "kind": "Foo", "metadata": {"name": name}});
+
+    let memory = server.handle.client_memory();
+    memory.take_peak();
+    assert_eq!(server.post(foos, &object("a")).await.0, 201);
+    let once = memory.take_peak();
+    let second = object("b");
+    let create = server.post(foos, &second);
+    store.assert_outlasts("/namespaces/default", create).await;
+    let repeated = memory.take_peak();
+    assert!(repeated < 2 * once, "{repeated} bytes, and {once} for one");
 }
