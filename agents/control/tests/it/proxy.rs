@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::proxy::{NodeNetwork, Protocol, Proxy, ServiceAddr};
+use kontiki_control::proxy::{NodeNetwork, Protocol, Proxy, ServiceAddr, syntax};
 use serde_json::{Value, json};
 
 use crate::common::{Rng, merge};
@@ -429,7 +429,9 @@ type NftElements = BTreeMap<(String, String), String>;
 
 /// Applies the element commands of an nftables script. Asserts that deleted elements exist and that
 /// added ones do not.
-fn apply_nft_script(kernel: &mut NftElements, text: &str) {
+fn apply_nft_script(kernel: &mut NftElements, update: &str) {
+    let is_copy = |commands: &str| commands.starts_with("table ip kontiki-services-next");
+    let text = &String::from_iter(update.split(syntax::COMMIT).filter(|it| !is_copy(it)));
     if text.starts_with("table ip kontiki-services\ndelete table") {
         kernel.clear();
     }

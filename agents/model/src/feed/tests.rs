@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{Publisher, Replica, TopicChange, apply_policy_record, is_policy_topic, topic};
 use crate::cluster_state::Change;
-use crate::proxy::{Cidr, Policies};
+use crate::proxy::{Cidr, Policies, syntax};
 use crate::{ClusterState, Kind, meta, selector};
 
 type Chunk = Arc<[TopicChange]>;
@@ -302,7 +302,10 @@ struct Table {
 }
 
 impl Table {
-    fn run(&mut self, commands: &str) {
+    fn run(&mut self, update: &str) {
+        let is_copy = |commands: &str| commands.starts_with("table ip kontiki-policies-next");
+        let transactions = update.split(syntax::COMMIT);
+        let commands = String::from_iter(transactions.filter(|it| !is_copy(it)));
         let mut chain = None;
         for line in commands.replace(",\n  ", ",").lines().map(str::trim) {
             let words: Vec<&str> = line.splitn(7, ' ').collect();

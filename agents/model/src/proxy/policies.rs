@@ -272,17 +272,16 @@ impl Policies {
         let Some(mut table) = table.filter(|t| t.dispatch_chains.len() <= self.max_chains) else {
             return self.sync_full();
         };
-        let text = self.sync_elements(&mut table);
+        let (chains, elements) = self.sync_elements(&mut table);
         self.table = Some(table);
-        text
+        syntax::after_chains(&chains, &elements)
     }
 
     /// Returns the `nft` commands that replace the whole table.
     fn sync_full(&mut self) -> String {
         let mut table = TableState::default();
-        let mut text = syntax::delete_table(self.family, TABLE);
-        if self.has_table() {
-            text.push_str(&self.render_base_table(&mut table));
+        let text = if self.has_table() {
+            let base = self.render_base_table(&mut table);
             for (set, members) in &self.address_sets {
                 members
                     .iter()
@@ -291,15 +290,19 @@ impl Policies {
             self.port_counts
                 .keys()
                 .for_each(|port| table.set_port(port, true));
-            text.push_str(&self.sync_elements(&mut table));
-        }
+            let (chains, elements) = self.sync_elements(&mut table);
+            syntax::replace_table(self.family, TABLE, &[base, chains, elements].concat())
+        } else {
+            syntax::delete_replaced_table(self.family, TABLE)
+        };
         self.max_chains = 2 * table.dispatch_chains.len() + MAX_UNUSED_CHAINS;
         self.table = Some(table);
         text
     }
 
-    /// Returns the commands that add the missing dispatch chains and update the changed elements.
-    fn sync_elements(&self, table: &mut TableState) -> String {
+    /// Returns the commands that add the missing dispatch chains, and those that update the changed
+    /// elements.
+    fn sync_elements(&self, table: &mut TableState) -> (String, String) {
         let mut text = String::new();
         let mut elements = Elements::new();
         for (address, pod) in &self.pods {
@@ -324,7 +327,7 @@ impl Policies {
         let mut diff = std::mem::take(&mut table.diff);
         diff.remove(std::mem::replace(&mut table.pod_elements, elements.clone()));
         diff.add(elements);
-        text + &diff.to_commands(&syntax::table(self.family, TABLE))
+        (text, diff.to_commands(&syntax::table(self.family, TABLE)))
     }
 
     fn guard_sets(&self) -> impl Iterator<Item = (Set, &BTreeSet<IpAddr>)> {

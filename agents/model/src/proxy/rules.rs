@@ -23,7 +23,7 @@ use kontiki_machinery::hash::fnv32;
 
 use super::elements::Elements;
 use super::service_addr::{Backends, NodeNetwork, ServiceAddr};
-use super::syntax::{self, Syntax};
+use super::syntax::Syntax;
 
 /// The name of the nftables table for Services.
 pub const TABLE: &str = "kontiki-services";
@@ -294,8 +294,7 @@ pub fn hairpin_element(address: IpAddr) -> (Map, String) {
 /// own on its holder. Translating such an address to itself keeps its other ports from them.
 const DNAT_PRIORITY: i32 = -101;
 
-/// Renders the parts of the table that do not depend on Services. The commands replace any existing
-/// table.
+/// Renders the parts of the table that do not depend on Services.
 pub fn render_base_table(node_network: &NodeNetwork) -> String {
     let service_cidr = node_network.service_cidr;
     let family = node_network.family();
@@ -310,8 +309,7 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
     // reject.
     let interval_key = format!("{ip} daddr . {ip} {protocol_field} . th dport");
     let affinity_type = AffinityKey::of(family).key_type;
-    let mut text = syntax::delete_table(family, TABLE);
-    let _ = writeln!(text, "table {ip} {TABLE} {{");
+    let mut text = format!("table {ip} {TABLE} {{\n");
     for map in Map::ALL {
         let declaration = map.declaration(addr_type);
         let _ = writeln!(
@@ -412,41 +410,49 @@ pub fn render_chain(chain: Chain, node_network: &NodeNetwork) -> String {
             "{ip} saddr != {pod_cidr} ct mark set ct mark or {MASQUERADE_MARK}"
         ));
     }
-    if endpoint_count == 0 {
-        // Load balancers check which nodes have endpoints, and retry through another node.
-        rule("drop");
-    } else {
+    if endpoint_count > 0 {
         let (endpoints, slots) = if is_local {
             (Map::LocalEndpoints, Map::LocalSlots)
         } else {
             (Map::Endpoints, Map::Slots)
         };
         let dnat = format!("{HAS_PORTS} dnat {ip} to {key} . meta priority map @{endpoints}");
-        let pick_slot = format!(
-            "meta priority set numgen random mod {endpoint_count} offset {FIRST_SLOT:#010x}"
-        );
-        if let Some(seconds) = affinity_seconds {
-            let AffinityKey {
-                client,
-                lookup: (load, lookup_key),
-                ..
-            } = AffinityKey::of(node_network.family());
+        let AffinityKey {
+            client,
+            lookup: (load, lookup_key),
+            ..
+        } = AffinityKey::of(node_network.family());
+        let remember = affinity_seconds.map(|seconds| {
+            format!("update @{AFFINITY_MAP} {{ {client} timeout {seconds}s : meta priority }}")
+        });
+        if let Some(remember) = &remember {
             let recall = format!("{load}meta priority set {lookup_key} map @{AFFINITY_MAP}");
-            let update =
-                format!("update @{AFFINITY_MAP} {{ {client} timeout {seconds}s : meta priority }}");
-            rule(&format!("{recall} {update} {dnat}"));
-            rule(&format!(
-                "delete @{AFFINITY_MAP} {{ {client} : meta priority }}"
-            ));
-            rule(&pick_slot);
-            rule(&format!(
-                "meta priority set {key} . meta priority map @{slots}"
-            ));
-            rule(&update);
-        } else {
-            rule(&pick_slot);
+            rule(&format!("{recall} {remember} {dnat}"));
         }
-        rule(&dnat);
+        // An update can remove the chosen endpoint while a packet is in this chain. The first slot
+        // exists as long as any does.
+        let first = format!("{FIRST_SLOT:#010x}");
+        let random = format!("numgen random mod {endpoint_count} offset {first}");
+        for slot in [random, first] {
+            let pick_slot = format!("meta priority set {slot}");
+            if let Some(remember) = &remember {
+                rule(&format!(
+                    "delete @{AFFINITY_MAP} {{ {client} : meta priority }}"
+                ));
+                rule(&pick_slot);
+                rule(&format!(
+                    "meta priority set {key} . meta priority map @{slots}"
+                ));
+                rule(remember);
+            } else {
+                rule(&pick_slot);
+            }
+            rule(&dnat);
+        }
+    }
+    // Load balancers check which nodes have endpoints, and retry through another node.
+    if is_local {
+        rule("drop");
     }
     text.push_str("  }\n}\n");
     text

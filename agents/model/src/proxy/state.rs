@@ -16,6 +16,7 @@ use super::routing::backends_by_addr;
 use super::rules::{self, Chain, Map};
 use super::service_addr::{Backends, NodeNetwork, Protocol, ServiceAddr};
 use super::service_info::{ServiceInfo, SliceInfo};
+use super::syntax;
 
 /// Unused chains stay in the table. It is rewritten when it has more chains than this plus twice
 /// the number needed at the last full sync.
@@ -27,7 +28,8 @@ const HOST_PROCESS: &str = "a process that listens there";
 /// An nftables update, and the conntrack clean-up that must follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Update {
-    /// The input for `nft -f -`, applied as one transaction. Empty if nothing changed.
+    /// The input for `nft -f -`, with [`syntax::COMMIT`] between transactions. Empty if nothing
+    /// changed.
     pub text: String,
     /// The UDP Service addresses that changed, with their serving endpoints.
     udp_endpoints: BTreeMap<ServiceAddr, BTreeSet<SocketAddr>>,
@@ -150,7 +152,7 @@ impl Proxy {
     }
 
     fn table(&self) -> String {
-        super::syntax::table(self.node_network.family(), rules::TABLE)
+        syntax::table(self.node_network.family(), rules::TABLE)
     }
 
     pub fn node_network(&self) -> &NodeNetwork {
@@ -394,13 +396,13 @@ impl Proxy {
         if self.chains.len() > self.max_chains {
             return self.sync_full();
         }
-        let mut text = String::new();
+        let mut chains = String::new();
         let mut diff = Diff::default();
         let mut udp_endpoints = BTreeMap::new();
         for (addr, old, new) in changes {
             for chain in new.iter().flat_map(rules::required_chains) {
                 if self.chains.insert(chain) {
-                    text.push_str(&rules::render_chain(chain, &self.node_network));
+                    chains.push_str(&rules::render_chain(chain, &self.node_network));
                 }
             }
             if addr.protocol == Protocol::Udp {
@@ -417,9 +419,8 @@ impl Proxy {
         }
         diff.remove(old_shared);
         diff.add(self.shared_elements());
-        text.push_str(&diff.to_commands(&self.table()));
         Update {
-            text,
+            text: syntax::after_chains(&chains, &diff.to_commands(&self.table())),
             udp_endpoints,
             full_sync_cidr: None,
         }
@@ -452,7 +453,7 @@ impl Proxy {
             .map(|(addr, (_, backends))| (*addr, backends.serving.clone()))
             .collect();
         Update {
-            text,
+            text: syntax::replace_table(self.node_network.family(), rules::TABLE, &text),
             udp_endpoints,
             full_sync_cidr: Some(self.node_network.service_cidr),
         }

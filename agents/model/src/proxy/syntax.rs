@@ -1,6 +1,13 @@
-//! The words of `nft` syntax that depend on the IP family.
+//! The words of `nft` syntax that depend on the IP family, and the commands for whole tables.
+//!
+//! A transaction is not atomic for a packet that is in the rules when it commits. That packet sees
+//! the new elements, but finds a new chain empty, and also a deleted base chain that it has not
+//! entered yet. Some updates therefore take several transactions.
 
 use kontiki_machinery::cidr::IpFamily;
+
+/// Separates two transactions.
+pub const COMMIT: &str = "# commit\n";
 
 /// The spelling of one family's tables, types and headers.
 #[derive(Clone, Copy, Debug)]
@@ -42,4 +49,30 @@ pub fn table(family: IpFamily, name: &str) -> String {
 pub fn delete_table(family: IpFamily, name: &str) -> String {
     let table = table(family, name);
     format!("table {table}\ndelete table {table}\n")
+}
+
+/// Returns the name of the table that stands in for `name` while that is replaced.
+fn stand_in(name: &str) -> String {
+    format!("{name}-next")
+}
+
+/// Returns the transactions that replace a table with the one that `contents` creates. A copy handles
+/// the packets that pass both the old and the new table unseen.
+pub fn replace_table(family: IpFamily, name: &str, contents: &str) -> String {
+    let copy = stand_in(name);
+    let delete_copy = delete_table(family, &copy);
+    let create_copy = delete_copy.clone() + &contents.replace(name, &copy);
+    let replace = delete_table(family, name) + contents;
+    [create_copy, replace, delete_copy].join(COMMIT)
+}
+
+/// Like [`delete_table`], and also deletes the copy that an interrupted [`replace_table`] has left.
+pub fn delete_replaced_table(family: IpFamily, name: &str) -> String {
+    delete_table(family, name) + &delete_table(family, &stand_in(name))
+}
+
+/// Returns the transactions that add `chains`, and then run the `commands` that refer to them.
+pub fn after_chains(chains: &str, commands: &str) -> String {
+    let commit = if chains.is_empty() { "" } else { COMMIT };
+    [chains, commands].join(commit)
 }

@@ -18,7 +18,7 @@ use kontiki_model::proxy::{ServiceAddr, syntax};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::host::command::{iptables, run, run_if_installed};
+use crate::host::command::{iptables, run, run_if_installed, run_nft};
 use crate::host::conntrack;
 use crate::host::netfilter::Canary;
 use crate::host::netlink::{LOOPBACK, Netlink};
@@ -58,8 +58,7 @@ pub(super) fn standby_canary(family: IpFamily, chain: &'static str) -> Canary {
 
 /// The chains run before those of Service proxies and host ports, whose priority is -100.
 fn redirect_ruleset(dns_ip: IpAddr, target: SocketAddr, standby_chain: &str) -> String {
-    let family = IpFamily::of(dns_ip);
-    let ip = Syntax::of(family).ip;
+    let ip = Syntax::of(IpFamily::of(dns_ip)).ip;
     let mut chains = ["prerouting", "output"]
         .map(|hook| {
             format!(
@@ -74,8 +73,7 @@ fn redirect_ruleset(dns_ip: IpAddr, target: SocketAddr, standby_chain: &str) -> 
     if target.port() != LISTEN_PORT {
         chains.push_str(&port_rewrite_chains(target));
     }
-    let delete = syntax::delete_table(family, TABLE);
-    format!("{delete}table {ip} {TABLE} {{\n{chains}  chain {standby_chain} {{ return; }}\n}}\n")
+    format!("table {ip} {TABLE} {{\n{chains}  chain {standby_chain} {{ return; }}\n}}\n")
 }
 
 /// Stops redirecting queries, which also makes a standby exit.
@@ -83,7 +81,7 @@ pub(super) async fn remove_redirection() -> anyhow::Result<()> {
     for family in IpFamily::ALL {
         // This fails if the kernel has no nftables, and then there is nothing to remove.
         if canary(family).is_in_place().await.unwrap_or(false) {
-            run("nft", &["-f", "-"], &syntax::delete_table(family, TABLE)).await?;
+            run_nft(&syntax::delete_replaced_table(family, TABLE)).await?;
         }
     }
     Ok(())
@@ -113,8 +111,10 @@ fn port_rewrite_chains(target: SocketAddr) -> String {
 /// Returns `wanted` if packet filters can be shown that port, or else [`LISTEN_PORT`]. Some kernels
 /// do not let a user namespace rewrite packets.
 pub(super) async fn supported_filtered_port(dns_ip: IpAddr, wanted: u16) -> u16 {
-    let target = SocketAddr::new(listen_address(IpFamily::of(dns_ip)).ip(), wanted);
-    let ruleset = redirect_ruleset(dns_ip, target, "standby");
+    let family = IpFamily::of(dns_ip);
+    let target = SocketAddr::new(listen_address(family).ip(), wanted);
+    let ruleset =
+        syntax::delete_table(family, TABLE) + &redirect_ruleset(dns_ip, target, "standby");
     if wanted != LISTEN_PORT
         && let Err(error) = run("nft", &["--check", "-f", "-"], &ruleset).await
     {
@@ -150,7 +150,7 @@ pub(super) async fn assign(
     };
     let was_rewritten = rewrite.is_in_place().await.unwrap_or(false);
     let ruleset = redirect_ruleset(dns_ip, target, standby_chain);
-    run("nft", &["-f", "-"], &ruleset).await?;
+    run_nft(&syntax::replace_table(family, TABLE, &ruleset)).await?;
     if !was_redirected || was_rewritten != (filtered_port != LISTEN_PORT) {
         // A flow that began without the rule is never translated, as long as its client retries.
         let is_stale = |to: &ServiceAddr, endpoint| {

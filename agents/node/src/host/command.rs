@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use kontiki_machinery::cidr::IpFamily;
+use kontiki_model::proxy::syntax;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
@@ -53,6 +54,14 @@ pub(crate) async fn run_if_installed(
     input: &str,
 ) -> Result<Option<String>, CommandError> {
     run_with_timeout(COMMAND_TIMEOUT, program, args, input).await
+}
+
+/// Runs the `nft` transactions in `update`, until one fails.
+pub(crate) async fn run_nft(update: &str) -> Result<(), CommandError> {
+    for transaction in update.split_terminator(syntax::COMMIT) {
+        run("nft", &["-f", "-"], transaction).await?;
+    }
+    Ok(())
 }
 
 async fn run_with_timeout(

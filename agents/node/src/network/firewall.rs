@@ -13,7 +13,7 @@ use kontiki_model::cluster_network::cidr_of_family;
 use kontiki_model::proxy::syntax;
 use kontiki_model::proxy::syntax::Syntax;
 
-use crate::host::command::{CommandError, iptables, run, run_if_installed};
+use crate::host::command::{CommandError, iptables, run, run_if_installed, run_nft};
 use crate::host::netfilter::Canary;
 
 /// Kontiki's nftables table for masquerading.
@@ -33,12 +33,8 @@ pub(super) async fn apply(
     for &pod_cidr in pod_cidrs {
         let family = IpFamily::of_cidr(pod_cidr);
         let cluster_cidr = cidr_of_family(cluster_cidrs, family).unwrap_or(pod_cidr);
-        run(
-            "nft",
-            &["-f", "-"],
-            &masquerade_ruleset(pod_cidr, cluster_cidr),
-        )
-        .await?;
+        let ruleset = masquerade_ruleset(pod_cidr, cluster_cidr);
+        run_nft(&syntax::replace_table(family, TABLE, &ruleset)).await?;
         allow_forwarding(cluster_cidr).await?;
         canaries.push(Canary {
             family,
@@ -59,11 +55,9 @@ pub(super) async fn wait_until_closed(env: &dyn Env, applied: &[Canary]) {
 /// Returns the nftables ruleset that masquerades traffic leaving the cluster CIDR, because outside
 /// hosts have no route to pods.
 fn masquerade_ruleset(cidr: IpNet, cluster_cidr: IpNet) -> String {
-    let family = IpFamily::of_cidr(cidr);
-    let ip = Syntax::of(family).ip;
-    let delete = syntax::delete_table(family, TABLE);
+    let ip = Syntax::of(IpFamily::of_cidr(cidr)).ip;
     format!(
-        "{delete}table {ip} {TABLE} {{
+        "table {ip} {TABLE} {{
   chain post {{
     type nat hook postrouting priority srcnat; policy accept;
     {ip} saddr {cidr} {ip} daddr != {cluster_cidr} masquerade

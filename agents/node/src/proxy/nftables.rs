@@ -1,4 +1,4 @@
-//! Keeps an nftables table in sync with its [`RuleSource`], with one `nft` transaction per change.
+//! Keeps an nftables table in sync with its [`RuleSource`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::NodeConfig;
 use crate::dns;
-use crate::host::command::{CommandError, run};
+use crate::host::command::{CommandError, run_nft};
 use crate::host::conntrack;
 use crate::host::netfilter::{Canary, wait_for_flush};
 
@@ -42,7 +42,7 @@ pub(super) trait RuleSource {
 }
 
 /// Applies every change to the kernel. The first sync, and any sync after a failure, replaces the
-/// whole table atomically. Never returns.
+/// whole table. Never returns.
 pub(super) async fn run_sync_loop(
     config: &NodeConfig,
     source: &impl RuleSource,
@@ -93,8 +93,9 @@ pub(super) async fn run_sync_loop(
 
 /// Deletes the tables left by a previous agent, which would interfere with an external proxy.
 pub(super) async fn delete_tables(config: &NodeConfig) {
-    let delete_both =
-        |family| [rules::TABLE, policies::TABLE].map(|table| syntax::delete_table(family, table));
+    let delete_both = |family| {
+        [rules::TABLE, policies::TABLE].map(|table| syntax::delete_replaced_table(family, table))
+    };
     let script: String = config
         .network
         .cluster
@@ -102,7 +103,7 @@ pub(super) async fn delete_tables(config: &NodeConfig) {
         .into_iter()
         .flat_map(delete_both)
         .collect();
-    while let Err(error) = run("nft", &["-f", "-"], &script).await {
+    while let Err(error) = run_nft(&script).await {
         tracing::warn!(
             node = %config.name,
             %error,
@@ -114,9 +115,7 @@ pub(super) async fn delete_tables(config: &NodeConfig) {
 
 /// Runs an update's `nft` commands, then deletes the conntrack entries that it made stale.
 pub(super) async fn apply(family: IpFamily, update: &Update) -> Result<(), CommandError> {
-    if !update.text.is_empty() {
-        run("nft", &["-f", "-"], &update.text).await?;
-    }
+    run_nft(&update.text).await?;
     if update.needs_conntrack_cleanup()
         && let Err(error) = conntrack::delete_udp_entries(family, |service_addr, endpoint| {
             endpoint.ip() != dns::listen_address(family).ip()

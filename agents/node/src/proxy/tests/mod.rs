@@ -3,3 +3,4 @@
 mod net;
 mod policies;
 mod services;
+mod updates;

@@ -28,7 +28,7 @@ use crate::proxy::serve;
 use crate::runtime::hollow::{HollowOptions, HollowRuntime};
 use crate::testing::FakeServer;
 
-fn node_network() -> NodeNetwork {
+pub(super) fn node_network() -> NodeNetwork {
     NodeNetwork {
         node: "n1".into(),
         zone: None,
@@ -44,7 +44,7 @@ fn key(name: &str) -> ObjectKey {
     ObjectKey::new("default", name)
 }
 
-fn set_service(proxy: &mut Proxy, name: &str, spec: Value) {
+pub(super) fn set_service(proxy: &mut Proxy, name: &str, spec: Value) {
     let object = json!({ "metadata": { "name": name, "namespace": "default" }, "spec": spec });
     proxy.update_service(&key(name), Some(&serde_json::from_value(object).unwrap()));
 }
@@ -66,7 +66,7 @@ fn endpoint_slice(service: &str, port: &Value, pods: &[&str]) -> Value {
     })
 }
 
-fn set_endpoints(proxy: &mut Proxy, service: &str, port: Value, pods: &[&str]) {
+pub(super) fn set_endpoints(proxy: &mut Proxy, service: &str, port: Value, pods: &[&str]) {
     proxy.update_slice(
         &key(service),
         Some(&serde_json::from_value(endpoint_slice(service, &port, pods)).unwrap()),
