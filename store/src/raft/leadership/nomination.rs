@@ -130,6 +130,7 @@ pub(super) async fn pass_to_hub(inner: &Inner, term: u64) {
         let applied = inner.raft.metrics().borrow_watched().last_applied;
         types::pos_or_zero(applied).term.get() == term
     };
+    let mut is_hub_ready = false;
     while is_leading() {
         // Mutant M150: a nominee keeps leading a quorum that cannot commit.
         if mutant!("M150", has_committed(), {
@@ -139,10 +140,12 @@ pub(super) async fn pass_to_hub(inner: &Inner, term: u64) {
         }) {
             return inner.nomination.clear();
         }
-        if is_leading() && transfer::matched_in_term(inner, hub.id).is_some() {
+        if is_leading() && is_hub_ready {
             inner.nomination.clear();
             return transfer::resign_to(inner, hub.id, HandOver::Unreachable).await;
         }
+        // The others get one more heartbeat, because the hub may only be the first to answer.
+        is_hub_ready = transfer::matched_in_term(inner, hub.id).is_some();
         inner.env.sleep(inner.timings.heartbeat).await;
     }
 }
