@@ -431,11 +431,11 @@ type NftElements = BTreeMap<(String, String), String>;
 /// added ones do not.
 fn apply_nft_script(kernel: &mut NftElements, update: &str) {
     let is_copy = |commands: &str| commands.starts_with("table ip kontiki-services-next");
-    let text = &String::from_iter(update.split(syntax::COMMIT).filter(|it| !is_copy(it)));
+    let text = String::from_iter(update.split(syntax::COMMIT).filter(|it| !is_copy(it)));
     if text.starts_with("table ip kontiki-services\ndelete table") {
         kernel.clear();
     }
-    let mut rest = text;
+    let mut rest = text.as_str();
     while let Some((offset, add)) = ["add element ip ", "delete element ip "]
         .iter()
         .filter_map(|verb| Some((rest.find(verb)?, *verb == "add element ip ")))
