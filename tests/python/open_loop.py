@@ -5,6 +5,7 @@ is repeated. dns://SERVER/NAME is a query, and http:// is a GET on a new connect
 applies the ConfigMaps URL-0 to URL-19 in turn, and keeps its connections. CA and TOKEN are files.
 """
 
+import errno
 import http.client
 import itertools
 import json
@@ -23,6 +24,7 @@ INTERVAL = 0.05
 TIMEOUT = 5
 
 url = urllib.parse.urlsplit(sys.argv[1])
+ports = itertools.cycle(range(20_000, 32_000))
 idle = queue.LifoQueue()
 if url.scheme == "https":
     context = ssl.create_default_context(cafile=sys.argv[2])
@@ -44,11 +46,20 @@ def status_of(response):
     return "ok" if response.status in (200, 201) else f"{response.status} {text[:300]!r}"
 
 
-def get(number):
-    # The kernel can reuse a port within seconds. For two minutes, conntrack would send it to the
-    # same endpoint that did not answer before.
-    source = ("", 20_000 + number % 12_000)
-    connection = http.client.HTTPConnection(url.netloc, timeout=TIMEOUT, source_address=source)
+def connect():
+    """Uses the next free port. The kernel can reuse one within seconds, and for two minutes,
+    conntrack would send it to the same endpoint that did not answer before."""
+    while True:
+        try:
+            return socket.create_connection((url.hostname, url.port), TIMEOUT, ("", next(ports)))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+
+
+def get(_number):
+    connection = http.client.HTTPConnection(url.netloc)
+    connection.sock = connect()
     connection.request("GET", url.path, headers={"Connection": "close"})
     return status_of(connection.getresponse())
 
