@@ -71,7 +71,7 @@ fn denied_pod_reaches_nothing_from_its_start_or_in_a_sandbox_that_no_server_know
     ));
     until_ok("the pod is refused in its second sandbox", || {
         let log = sh(&format!(
-            "find {node} -path '*_repeater_*/1.log' -exec cat {{}} +"
+            "find {node}/log -path '*_repeater_*/1.log' -exec cat {{}} +"
         ));
         log.contains(" 1: ").then_some(()).ok_or(log)
     });
