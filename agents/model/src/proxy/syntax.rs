@@ -56,8 +56,8 @@ fn stand_in(name: &str) -> String {
     format!("{name}-next")
 }
 
-/// Returns the transactions that replace a table with the one that `contents` creates. A copy handles
-/// the packets that pass both the old and the new table unseen.
+/// Returns the transactions that replace a table with the one that `contents` creates. A packet can
+/// find both tables empty during the commit, so a copy of the new one is in place meanwhile.
 pub fn replace_table(family: IpFamily, name: &str, contents: &str) -> String {
     let copy = stand_in(name);
     let delete_copy = delete_table(family, &copy);
