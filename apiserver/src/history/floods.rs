@@ -14,6 +14,9 @@ use super::layout::{Change, Collection, SegmentIndex};
 const WINDOW: Duration = Duration::from_secs(15);
 /// Less than this in one window is never a flood.
 const MIN_FLOOD_BYTES: u64 = 4 << 20;
+/// After this long, a collection is recorded and judged again. Its changes may be large, but compress
+/// well.
+const MAX_OMISSION: Duration = Duration::from_mins(5);
 /// A bulk update or deletion changes each object fewer times than this, and an undo needs it.
 pub(super) const MIN_CHANGES_PER_OBJECT: usize = 8;
 
@@ -26,12 +29,17 @@ struct Activity {
     names: BTreeSet<u32>,
 }
 
+struct Omission {
+    since: MonoTime,
+    /// The size of the changes that were left out in the current window.
+    bytes: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Floods {
     window_start: MonoTime,
     activity: BTreeMap<Collection, Activity>,
-    /// With the size of the changes that were left out in the current window.
-    omitted: BTreeMap<Collection, u64>,
+    omitted: BTreeMap<Collection, Omission>,
 }
 
 impl Floods {
@@ -40,8 +48,10 @@ impl Floods {
         if now.since(self.window_start) >= WINDOW {
             self.window_start = now;
             self.activity.clear();
-            self.omitted
-                .retain(|_, bytes| std::mem::take(bytes) >= MIN_FLOOD_BYTES);
+            self.omitted.retain(|_, omission| {
+                std::mem::take(&mut omission.bytes) >= MIN_FLOOD_BYTES
+                    && now.since(omission.since) < MAX_OMISSION
+            });
         }
     }
 
@@ -63,19 +73,47 @@ impl Floods {
                 "objects change too fast for the object history; leaving their changes out"
             );
             self.activity.remove(&collection);
-            self.omitted.insert(collection, MIN_FLOOD_BYTES);
+            let omission = Omission {
+                since: self.window_start,
+                bytes: MIN_FLOOD_BYTES,
+            };
+            self.omitted.insert(collection, omission);
         }
     }
 
     /// Returns the change's collection if that is not being recorded.
     pub(super) fn omits(&mut self, change: &Change) -> Option<&Collection> {
         let mut omitted = self.omitted.iter_mut();
-        let (collection, bytes) = omitted.find(|(collection, _)| collection.contains(change))?;
-        *bytes += change.object_bytes() as u64;
+        let (collection, omission) = omitted.find(|(collection, _)| collection.contains(change))?;
+        omission.bytes += change.object_bytes() as u64;
         Some(collection)
     }
 
     pub(super) fn any_omitted(&self) -> Option<&Collection> {
         self.omitted.keys().next()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_collection_is_judged_again() {
+        let segment = SegmentIndex {
+            namespace: Some("a".into()),
+            stored_bytes: 2 * MIN_FLOOD_BYTES,
+            ..SegmentIndex::default()
+        };
+        let mut floods = Floods::default();
+        floods.count(&segment, 100, u64::MAX);
+        let recorded_at = (1..100).map(|n| WINDOW * n).find(|now| {
+            for omission in floods.omitted.values_mut() {
+                omission.bytes = MIN_FLOOD_BYTES;
+            }
+            floods.advance(MonoTime(*now));
+            floods.any_omitted().is_none()
+        });
+        assert_eq!(recorded_at, Some(MAX_OMISSION));
     }
 }

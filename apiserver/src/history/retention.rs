@@ -1,5 +1,6 @@
 //! How much history is kept, and which batches are dropped to stay within that.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -68,6 +69,13 @@ struct OwnSegments {
     segments: VecDeque<(i64, u64)>,
     bytes: u64,
     repeats: Repeats,
+}
+
+impl OwnSegments {
+    /// Returns the revision of the oldest segment's batch.
+    fn oldest(&self) -> Option<i64> {
+        self.segments.front().map(|(revision, _)| *revision)
+    }
 }
 
 /// Finds out whether the same objects of a collection keep changing.
@@ -204,19 +212,44 @@ impl Inventory {
         }
         collections.iter().filter(move |(collection, own)| {
             namespaces[collection.namespace.as_str()] > total / NAMESPACE_SHARE_DIVISOR
-                || (own.repeats.is_loop() && own.bytes > total / LOOP_SHARE_DIVISOR)
+                || self.is_large_loop(class, own)
         })
+    }
+
+    fn is_large_loop(&self, class: Class, own: &OwnSegments) -> bool {
+        own.repeats.is_loop() && own.bytes > self.bytes[class as usize] / LOOP_SHARE_DIVISOR
     }
 
     /// Returns the collection that must lose its oldest changes before any whole batch is dropped.
     pub(super) fn next_to_evict(&self, settings: &HistorySettings) -> Option<(Class, Collection)> {
         let class = self.too_large(settings)?;
-        let (largest, _) = self.over_share(class).max_by_key(|(_, own)| own.bytes)?;
-        Some((class, largest.clone()))
+        // The largest loop comes first. A large deletion must outlast its namespace's older changes.
+        let (first, _) = self.over_share(class).max_by_key(|(_, own)| {
+            let loop_bytes = self.is_large_loop(class, own).then_some(own.bytes);
+            (loop_bytes, Reverse(own.oldest()))
+        })?;
+        Some((class, first.clone()))
     }
 
-    /// Removes a collection's oldest segment while the history is too large and the collection is
-    /// over its share, and returns the segment's batch.
+    /// Returns whether `collection` is over its share, and no other such collection has much older
+    /// changes. An exact order would cost a transaction for each segment.
+    fn must_shrink(&self, class: Class, collection: &Collection) -> bool {
+        let (own, others): (Vec<_>, Vec<_>) = self
+            .over_share(class)
+            .partition(|(it, _)| *it == collection);
+        let Some((_, own)) = own.first() else {
+            return false;
+        };
+        let newest = self.batches[class as usize]
+            .back()
+            .map_or(0, |it| it.revision);
+        let oldest = others.iter().filter_map(|(_, it)| it.oldest()).min();
+        let is_old = |oldest: i64| own.oldest() <= Some(oldest.midpoint(newest).max(oldest));
+        oldest.is_none_or(is_old) || self.is_large_loop(class, own)
+    }
+
+    /// Removes a collection's oldest segment while the history is too large and the collection
+    /// must shrink, and returns the segment's batch.
     pub(super) fn evict_oldest(
         &mut self,
         settings: &HistorySettings,
@@ -224,7 +257,7 @@ impl Inventory {
         collection: &Collection,
     ) -> Option<StoredBatch> {
         self.too_large(settings).filter(|it| *it == class)?;
-        self.over_share(class).find(|(it, _)| *it == collection)?;
+        self.must_shrink(class, collection).then_some(())?;
         let collections = &mut self.collections[class as usize];
         let own = collections.get_mut(collection)?;
         let (revision, bytes) = own.segments.pop_front()?;
@@ -394,6 +427,20 @@ mod tests {
     }
 
     #[test]
+    fn large_deletion_outlasts_older_changes_of_its_namespace() {
+        let mut collections = vec![("a", "secrets")];
+        collections.resize(50, ("a", "pods"));
+        collections.resize(90, ("a", "secrets"));
+        let mut inventory = inventory_of(&collections, |revision| revision);
+        let evicted = [(); 2].map(|()| {
+            let (class, it) = inventory.next_to_evict(&SETTINGS).unwrap();
+            let batches = std::iter::from_fn(|| inventory.evict_oldest(&SETTINGS, class, &it));
+            batches.last().unwrap().revision
+        });
+        assert_eq!(evicted, [0, 49]);
+    }
+
+    #[test]
     fn only_frequent_changes_make_a_loop() {
         let is_loop = |interval_ms: i64| {
             let mut repeats = Repeats::default();
@@ -410,7 +457,7 @@ mod tests {
         let mut inventory = inventory_of(&[("a", "secrets"), ("a", "pods")], |revision| revision);
         let (class, collection) = inventory.next_to_evict(&SETTINGS).unwrap();
         let evicted = std::iter::from_fn(|| inventory.evict_oldest(&SETTINGS, class, &collection));
-        assert_eq!(evicted.count(), 45);
+        assert_eq!(evicted.count(), 23);
     }
 
     #[test]
