@@ -348,6 +348,24 @@ fn address_leaves_a_node_that_reaches_fewer_endpoints_than_another() {
 }
 
 #[test]
+fn address_leaves_a_broken_node_if_half_of_the_nodes_are_broken() {
+    let mut c = cluster(&["192.0.2.100"]);
+    c.apply(json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "n3" } }));
+    create(&mut c, "web", 80, json!({}));
+    set_endpoints(&mut c, &[("n0", true), ("n1", true), ("n2", true)]);
+    assert_eq!(holder(&c, "web"), "n0");
+    for (node, peers) in [
+        ("n3", "n0, n1, n2"),
+        ("n1", "n0, n3"),
+        ("n2", "n0, n3"),
+        ("n0", "n1, n2, n3"),
+    ] {
+        report_unreachable(&mut c, node, peers);
+    }
+    assert_ne!(holder(&c, "web"), "n0");
+}
+
+#[test]
 fn address_leaves_a_node_that_cannot_apply_its_service_rules() {
     let mut c = cluster(&["192.0.2.100"]);
     create(&mut c, "web", 80, json!({}));

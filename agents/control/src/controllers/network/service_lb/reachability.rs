@@ -16,6 +16,8 @@ pub(super) struct Reachability<'a> {
     /// The peers that each node reports as unreachable, if there are any.
     reports: BTreeMap<&'a str, BTreeSet<&'a str>>,
     isolated: BTreeSet<&'a str>,
+    /// Whether every node probes every other, so that a peer that it does not report is reachable.
+    probes_all: bool,
 }
 
 fn is_probed(node: &Node) -> bool {
@@ -32,7 +34,8 @@ impl<'a> Reachability<'a> {
             .map(|node| (meta::name(&node.metadata), unreachable_peers(node)))
             .filter(|(_, peers)| !peers.is_empty())
             .collect();
-        let peer_count = probed().count().saturating_sub(1).min(MAX_PROBED_PEERS);
+        let others = probed().count().saturating_sub(1);
+        let peer_count = others.min(MAX_PROBED_PEERS);
         let reported = BTreeSet::from_iter(reports.values().flatten());
         let isolated = reports
             .iter()
@@ -41,7 +44,11 @@ impl<'a> Reachability<'a> {
             })
             .map(|(name, _)| *name)
             .collect();
-        Self { reports, isolated }
+        Self {
+            reports,
+            isolated,
+            probes_all: others == peer_count,
+        }
     }
 
     pub(super) fn has_failures(&self) -> bool {
@@ -59,6 +66,10 @@ impl<'a> Reachability<'a> {
                 .get(from)
                 .is_some_and(|peers| peers.contains(to))
         };
-        a != b && (self.is_isolated(a) || self.is_isolated(b) || (reports(a, b) && reports(b, a)))
+        // If half of the nodes are broken, the others count as isolated too.
+        let is_isolated_from =
+            |node, peer| self.is_isolated(node) && (!self.probes_all || reports(node, peer));
+        let is_mutual = reports(a, b) && reports(b, a);
+        a != b && (is_mutual || is_isolated_from(a, b) || is_isolated_from(b, a))
     }
 }
