@@ -7,8 +7,9 @@ use kontiki_cluster::host::systemctl::{escape_specifiers, quote_arg};
 
 /// Returns the unit file that runs `kontiki SECTION`.
 pub(super) fn render_unit(section: &str, binary: &Path, config: &Path) -> String {
-    let runtimes = if section == "agent" {
-        " containerd.service crio.service"
+    // systemd stops units in the reverse order. The agent needs a server to hand over its addresses.
+    let earlier = if section == "agent" {
+        " containerd.service crio.service kontiki-server.service"
     } else {
         ""
     };
@@ -19,7 +20,7 @@ pub(super) fn render_unit(section: &str, binary: &Path, config: &Path) -> String
         "[Unit]
 Description=Kontiki {section}
 Wants=network-online.target
-After=network-online.target{runtimes}
+After=network-online.target{earlier}
 StartLimitIntervalSec=0
 
 [Service]
@@ -41,6 +42,13 @@ WantedBy=multi-user.target
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn agent_stops_before_the_server_of_its_machine() {
+        let unit = render_unit("agent", Path::new("/kontiki"), Path::new("/c.yaml"));
+        let after = unit.lines().find(|line| line.starts_with("After="));
+        assert!(after.unwrap().contains(" kontiki-server.service"), "{unit}");
+    }
 
     #[test]
     fn unit_escapes_special_characters_in_paths() {
