@@ -12,9 +12,9 @@ use kontiki_client::api::Client;
 use kontiki_machinery::cidr::IpNet;
 use kontiki_model::cluster_network::Backend;
 use kontiki_model::{Kind, meta};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
-use super::peers::{self, Peers};
+use super::peers::{self, Peer, Peers};
 use super::pod_routes::PodRoutes;
 use super::problems::{NetworkProblems, Source};
 use super::setup::{self, Provider};
@@ -53,6 +53,7 @@ pub(super) struct Controller<'a> {
     own_cidrs: &'a OwnCidrs,
     nodes: watch::Sender<Peers>,
     applied: watch::Sender<Option<Applied>>,
+    mtu_changed: Notify,
 }
 
 impl<'a> Controller<'a> {
@@ -69,6 +70,7 @@ impl<'a> Controller<'a> {
             own_cidrs,
             nodes: watch::Sender::default(),
             applied: watch::Sender::default(),
+            mtu_changed: Notify::new(),
         }
     }
 
@@ -85,6 +87,7 @@ impl<'a> Controller<'a> {
         tokio::join!(
             watch_nodes,
             self.keep_configured(),
+            self.keep_routes(),
             self.keep_pod_routes(),
             self.keep_forwarding(),
             self.keep_probing(),
@@ -100,21 +103,14 @@ impl<'a> Controller<'a> {
     async fn keep_configured(&self) {
         let env = &self.config.env;
         let mut nodes = self.nodes.subscribe();
-        let mut host = HostChanges::subscribe(env, routes::may_need_repair);
         let mut canaries = Vec::new();
         let mut resync = env.sleep(RESYNC_INTERVAL);
         let mut is_resync = true;
-        let mut behind_router = BTreeSet::new();
         let mut closed: BoxFuture<'_, ()> = Box::pin(std::future::pending());
         loop {
             let previous_canaries = canaries.clone();
-            let snapshot = nodes.borrow_and_update().clone();
-            if is_resync {
-                behind_router.clear();
-            }
-            let result = self
-                .reconcile(snapshot, is_resync, &mut canaries, &mut behind_router)
-                .await;
+            let own = nodes.borrow_and_update().get(&self.config.name).cloned();
+            let result = self.reconcile(own, is_resync, &mut canaries).await;
             if is_resync || result.is_err() {
                 resync = env.sleep(if result.is_ok() {
                     RESYNC_INTERVAL
@@ -135,15 +131,75 @@ impl<'a> Controller<'a> {
             );
             is_resync = tokio::select! {
                 _ = nodes.changed() => false,
-                () = host.changed(), if self.has_own_network() => {
-                    behind_router.clear();
-                    self.has_mtu_changed().await
-                }
+                () = self.mtu_changed.notified() => true,
                 () = &mut resync => true,
                 () = wait_for_flush(env.as_ref(), &canaries) => true,
                 () = &mut closed => true,
             };
         }
+    }
+
+    /// Keeps the routes to other nodes. This waits neither for the runtime nor for a server, because
+    /// running pods need the routes while those are down.
+    async fn keep_routes(&self) {
+        if !self.has_own_network() {
+            return;
+        }
+        let env = &self.config.env;
+        let mut nodes = self.nodes.subscribe();
+        let mut applied = self.applied.subscribe();
+        let mut host = HostChanges::subscribe(env, routes::may_need_repair);
+        let mut resync = env.sleep(RESYNC_INTERVAL);
+        let mut behind_router = BTreeSet::new();
+        loop {
+            let peers = nodes.borrow_and_update().clone();
+            let current = applied.borrow_and_update().clone();
+            let result = self.sync_routes(peers, current, &mut behind_router).await;
+            if result.is_err() {
+                resync = env.sleep(RETRY_DELAY);
+            }
+            let problem = result.err().map(|error| format!("{error:#}"));
+            self.problems.set(Source::Routes, problem);
+            tokio::select! {
+                _ = nodes.changed() => continue,
+                _ = applied.changed() => {}
+                () = host.changed() => {}
+                () = &mut resync => resync = env.sleep(RESYNC_INTERVAL),
+            }
+            if self.has_mtu_changed().await {
+                self.mtu_changed.notify_one();
+            }
+            behind_router.clear();
+        }
+    }
+
+    async fn sync_routes(
+        &self,
+        mut nodes: Peers,
+        applied: Option<Applied>,
+        behind_router: &mut BTreeSet<IpAddr>,
+    ) -> Result<()> {
+        let config = self.config;
+        let backend = config.network.effective_backend();
+        let own = nodes.remove(&config.name);
+        let pod_cidrs = match applied {
+            Some(applied) => applied.provider.routed_mtu().map(|_| applied.pod_cidrs),
+            // Until the runtime has answered, the Node shows whether an earlier agent kept routes.
+            None => own
+                .filter(|own| own.advertised.is_some() && backend != Backend::None)
+                .map(|own| own.pod_cidrs),
+        };
+        let Some(pod_cidrs) = pod_cidrs.filter(|cidrs| !cidrs.is_empty()) else {
+            return Ok(());
+        };
+        let local = Vtep {
+            pod_cidrs: &pod_cidrs,
+            node_ip: config.node_ip,
+        };
+        let is_behind_nat = config.network.is_behind_nat;
+        routes::remove_peers_across_nat(config.node_ip, is_behind_nat, &mut nodes, behind_router)
+            .await?;
+        routes::sync(local, backend, &nodes, behind_router).await
     }
 
     async fn keep_pod_routes(&self) {
@@ -164,19 +220,16 @@ impl<'a> Controller<'a> {
         has_changed.unwrap_or(true)
     }
 
-    /// Syncs the routes. Applies the node's own configuration too if `is_resync` is set or the pod
-    /// CIDRs have changed, as they can when a deleted node registers again.
+    /// Applies the node's own configuration if `is_resync` is set or the pod CIDRs have changed, as
+    /// they can when a deleted node registers again.
     async fn reconcile(
         &self,
-        mut nodes: Peers,
+        own: Option<Peer>,
         is_resync: bool,
         canaries: &mut Vec<Canary>,
-        behind_router: &mut BTreeSet<IpAddr>,
     ) -> Result<()> {
         let config = self.config;
-        let own = nodes
-            .remove(&config.name)
-            .filter(|own| !own.pod_cidrs.is_empty());
+        let own = own.filter(|own| !own.pod_cidrs.is_empty());
         let mut applied = self.applied.borrow().clone();
         // Pods keep running while their Node does not exist.
         let previous_cidrs = applied.as_ref().map(|applied| applied.pod_cidrs.clone());
@@ -193,32 +246,11 @@ impl<'a> Controller<'a> {
             Some(applied) => applied,
             None => self.configure(pod_cidrs, canaries).await?,
         };
-        if !self.has_own_network() {
+        let Some(own) = own.filter(|_| self.has_own_network()) else {
             return Ok(());
-        }
-        let mut outcome = Ok(());
-        if applied.provider.routed_mtu().is_some() {
-            let local = Vtep {
-                pod_cidrs: &applied.pod_cidrs,
-                node_ip: config.node_ip,
-            };
-            let backend = config.network.effective_backend();
-            let is_behind_nat = config.network.is_behind_nat;
-            routes::remove_peers_across_nat(
-                config.node_ip,
-                is_behind_nat,
-                &mut nodes,
-                behind_router,
-            )
-            .await?;
-            outcome = routes::sync(local, backend, &nodes, behind_router).await;
-        }
-        if let Some(own) = own {
-            let advertised = own.advertised.as_ref();
-            outcome = outcome
-                .and(setup::advertise(config, self.client, &applied.provider, advertised).await);
-        }
-        outcome
+        };
+        let advertised = own.advertised.as_ref();
+        setup::advertise(config, self.client, &applied.provider, advertised).await
     }
 
     async fn configure(

@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
     Setup,
+    Routes,
     Forwarding,
     Bridges,
     CniFiles,
