@@ -19,7 +19,7 @@ use nix::unistd::Pid;
 use crate::addresses::wait_until_served;
 use crate::containers::CriCluster;
 use crate::false_alarm::Stopped;
-use crate::networks::{on_node, start};
+use crate::networks::{before_the_resync, on_node, start};
 
 const QUERY: &[u8] =
     b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x03web\x07default\x03svc\x07cluster\x05local\0\0\x01\0\x01";
@@ -78,9 +78,13 @@ fn resolve() -> std::io::Result<()> {
     has_answer.then_some(()).ok_or_else(error)
 }
 
+fn netns_of_first_node(cluster: &CriCluster) -> File {
+    File::open(format!("/proc/{}/ns/net", agent_pid(cluster, 0))).unwrap()
+}
+
 /// Queries the DNS of the first node all through `outage`, and never repeats a query.
 fn assert_no_query_fails(cluster: &CriCluster, name: &str, outage: impl FnOnce()) {
-    let netns = File::open(format!("/proc/{}/ns/net", agent_pid(cluster, 0))).unwrap();
+    let netns = netns_of_first_node(cluster);
     let (running, finished) = sync_channel::<()>(0);
     let client = std::thread::spawn(move || {
         setns(netns, CloneFlags::CLONE_NEWNET)?;
@@ -140,6 +144,35 @@ fn no_dns_query_fails_while_the_agent_stalls_or_restarts() {
     assert_no_query_fails(&cluster, "a restart without a server", || {
         let _server = Stopped::new(cluster.0.server(0)["pid"].to_string());
         restart_agent(&cluster, 0, Signal::SIGTERM);
+    });
+
+    // A response lets a resolver go on to the next name of its search path.
+    let _agent = Stopped::new(agent_pid(&cluster, 0).to_string());
+    std::fs::remove_file(cluster.0.file("node-1/names.json")).unwrap();
+    let netns = netns_of_first_node(&cluster);
+    let client = std::thread::spawn(move || {
+        setns(netns, CloneFlags::CLONE_NEWNET)?;
+        resolve()
+    });
+    let error = client.join().unwrap().unwrap_err();
+    assert_eq!(error.to_string(), "response code 2");
+}
+
+#[test]
+fn routes_are_repaired_while_the_runtime_hangs() {
+    let Some(cluster) = start("--cni auto") else {
+        return;
+    };
+    let pid_file = cluster.0.file("node-1/containerd/containerd.pid");
+    let _runtime = Stopped::new(std::fs::read_to_string(pid_file).unwrap().trim().to_owned());
+    let old = agent_pid(&cluster, 0);
+    on_node(&cluster, 0, "ip route show proto 76 | grep .").expect_ok();
+    kill(Pid::from_raw(old), Signal::SIGTERM).unwrap();
+    eventually("the agent has restarted", || agent_pid(&cluster, 0) != old);
+    let flush = || on_node(&cluster, 0, "ip route flush proto 76").success;
+    eventually("the routes are removed", flush);
+    before_the_resync("the routes are back", || {
+        on_node(&cluster, 0, "ip route show proto 76 | grep .").success
     });
 }
 

@@ -98,7 +98,7 @@ impl NodeAgent {
                 mut session_state,
                 other_tasks,
                 ctx,
-                open_queries,
+                dns_handover,
             } = start::start(config.clone(), Arc::clone(&feed)).await?;
             let is_refused = |state: &SessionState| *state == SessionState::Refused;
             let mut is_shut_down = tokio::select! {
@@ -108,6 +108,7 @@ impl NodeAgent {
             };
             if is_shut_down {
                 hand_over_if_host_stops(&ctx).await;
+                dns_handover.save_services(config.env.as_ref()).await;
             }
             // A refused agent must not renew leases, or write the objects of the node.
             other_tasks.iter().for_each(Task::abort);
@@ -122,7 +123,7 @@ impl NodeAgent {
             }
             session.abort();
             if is_shut_down {
-                open_queries.drain(config.env.as_ref()).await;
+                dns_handover.open_queries.drain(config.env.as_ref()).await;
                 return Ok(());
             }
         }

@@ -53,7 +53,7 @@ pub(crate) struct Started {
     pub(crate) session_state: watch::Receiver<SessionState>,
     pub(crate) other_tasks: Vec<Task>,
     pub(crate) ctx: Arc<NodeContext>,
-    pub(crate) open_queries: dns::OpenQueries,
+    pub(crate) dns_handover: dns::Handover,
 }
 
 /// Builds all components and spawns their tasks.
@@ -125,7 +125,7 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
         state: ctx.session_state.clone(),
     };
     let session = env.spawn("node session", Box::pin(run_session(session)));
-    let open_queries = start_dns(&config, &ctx, &feed, &mut tasks).await;
+    let dns_handover = start_dns(&config, &ctx, &feed, &mut tasks).await;
     if ctx.runtime.needs_volumes() {
         let report_changes = mounted_objects::run(Arc::clone(&feed), inputs.clone());
         tasks.push(env.spawn("mounted objects", Box::pin(report_changes)));
@@ -175,7 +175,7 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
         session,
         session_state: ctx.session_state.subscribe(),
         ctx: Arc::clone(&ctx),
-        open_queries,
+        dns_handover,
         sync_loop: SyncLoop::new(ctx, inputs, outbox, pod_cidr, static_pods, pod_registry),
         inputs: rx,
         other_tasks: tasks,
@@ -187,12 +187,12 @@ async fn start_dns(
     ctx: &NodeContext,
     feed: &Arc<FeedCache>,
     tasks: &mut Vec<Task>,
-) -> dns::OpenQueries {
+) -> dns::Handover {
     let (Some(address), Some(metrics)) = (config.cluster_dns, &ctx.dns_metrics) else {
         dns::withdraw(config).await;
-        return dns::OpenQueries::default();
+        return dns::Handover::default();
     };
-    let (dns_tasks, open_queries) = dns::start(
+    let (dns_tasks, dns_handover) = dns::start(
         config,
         address,
         Arc::clone(feed),
@@ -201,7 +201,7 @@ async fn start_dns(
         ctx.faults.dns(),
     );
     tasks.extend(dns_tasks);
-    open_queries
+    dns_handover
 }
 
 /// Serves the kubelet API on the listener and, behind NAT, through tunnels.

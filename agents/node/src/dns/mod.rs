@@ -36,10 +36,10 @@ use std::time::Duration;
 
 pub use address::{LISTEN_PORT, listen_address};
 use handler::QueryHandler;
-use kontiki_base::env::Task;
+use kontiki_base::env::{Env, Task};
 use kontiki_machinery::cidr::IpFamily;
 use kontiki_model::cluster_network::Backend;
-pub(crate) use listen::OpenQueries;
+use listen::OpenQueries;
 pub(super) use metrics::DnsMetrics;
 use settings::Settings;
 
@@ -56,6 +56,30 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How often `resolv.conf` is reloaded, and the DNS address is assigned again in case a change was
 /// missed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// A disk that hangs must not hold up the agent's exit.
+const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a stopping agent does so that no query fails.
+#[derive(Default)]
+pub(crate) struct Handover {
+    saver: Option<Arc<snapshot::Saver>>,
+    pub(crate) open_queries: OpenQueries,
+}
+
+impl Handover {
+    /// Saves the latest Services for the standby and the next agent. Call this while the tasks run.
+    pub(crate) async fn save_services(&self, env: &dyn Env) {
+        let Some(saver) = &self.saver else { return };
+        let save = async { while saver.save().await.is_zero() {} };
+        tokio::select! {
+            biased;
+            () = save => {}
+            () = env.sleep(LAST_SAVE_TIMEOUT) => {
+                tracing::warn!("saving the cluster DNS snapshot has timed out");
+            }
+        }
+    }
+}
 
 /// Serves DNS on `address` until the returned tasks are aborted. Services are indexed in a separate
 /// task, so that updates cannot delay queries.
@@ -66,10 +90,15 @@ pub(super) fn start(
     metrics: &Arc<DnsMetrics>,
     problems: &Arc<NetworkProblems>,
     faults: Arc<DnsFaults>,
-) -> (Vec<Task>, OpenQueries) {
+) -> (Vec<Task>, Handover) {
     let settings = Settings::new(config, address);
     let (service_cache, handler) = settings.build(&config.env, metrics, faults);
-    let open_queries = OpenQueries(Arc::downgrade(&handler));
+    let saver = snapshot::Saver::new(Arc::clone(&service_cache), &config.data_dir);
+    let saver = Arc::new(saver);
+    let handover = Handover {
+        saver: Some(Arc::clone(&saver)),
+        open_queries: OpenQueries(Arc::downgrade(&handler)),
+    };
     let server = Server {
         config: config.clone(),
         settings,
@@ -82,12 +111,8 @@ pub(super) fn start(
         server.run().await;
     };
     let env = Arc::clone(&config.env);
-    let data_dir = config.data_dir.clone();
     let sync_services = async move {
-        tokio::join!(
-            service_cache.run(&feed),
-            snapshot::save_changes(&service_cache, &data_dir, &env)
-        );
+        tokio::join!(service_cache.run(&feed), saver.run(env.as_ref()));
     };
     let tasks = vec![
         config.env.spawn("DNS server", Box::pin(serve)),
@@ -95,7 +120,7 @@ pub(super) fn start(
             .env
             .spawn("DNS service cache", Box::pin(sync_services)),
     ];
-    (tasks, open_queries)
+    (tasks, handover)
 }
 
 /// Undoes what an earlier run has left to serve DNS: its rules and its standby.

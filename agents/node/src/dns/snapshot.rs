@@ -2,12 +2,13 @@
 //! until a server has sent it the Services.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
 use tokio::io::AsyncWriteExt as _;
+use tokio::sync::Mutex;
 
 use super::service_cache::ServiceCache;
 
@@ -31,31 +32,50 @@ pub(super) async fn restore(service_cache: &ServiceCache, data_dir: &Path) -> bo
     }
 }
 
-/// Saves the cache soon after each change. Never returns.
-pub(super) async fn save_changes(
-    service_cache: &ServiceCache,
-    data_dir: &Path,
-    env: &Arc<dyn Env>,
-) {
-    let file = data_dir.join(FILE);
-    let mut unsaved = None;
-    loop {
-        let mut delay = CHECK_INTERVAL;
-        if let Some(bytes) = service_cache.take_snapshot().or(unsaved.take()) {
-            delay += Duration::from_secs((bytes.len() / BYTES_PER_SECOND) as u64);
-            if let Err(error) = write_atomically(&file, &bytes).await {
-                tracing::warn!(file = %file.display(), %error, "cannot save the cluster DNS snapshot");
-                // The standby would answer from the old file, however outdated it becomes.
-                if let Err(error) = tokio::fs::remove_file(&file).await
-                    && error.kind() != io::ErrorKind::NotFound
-                {
-                    tracing::warn!(%error, "cannot remove the outdated cluster DNS snapshot");
-                }
-                unsaved = Some(bytes);
-                delay = MAX_SAVE_INTERVAL;
-            }
+pub(super) struct Saver {
+    service_cache: Arc<ServiceCache>,
+    file: PathBuf,
+    /// A snapshot that could not be saved. The lock is held during a save.
+    unsaved: Mutex<Option<Vec<u8>>>,
+}
+
+impl Saver {
+    pub(super) fn new(service_cache: Arc<ServiceCache>, data_dir: &Path) -> Self {
+        Self {
+            service_cache,
+            file: data_dir.join(FILE),
+            unsaved: Mutex::default(),
         }
-        env.sleep(delay.min(MAX_SAVE_INTERVAL)).await;
+    }
+
+    /// Saves the cache soon after each change. Never returns.
+    pub(super) async fn run(&self, env: &dyn Env) {
+        loop {
+            let pause = self.save().await;
+            env.sleep(pause.min(MAX_SAVE_INTERVAL)).await;
+        }
+    }
+
+    /// Saves the cache if it has changed, and returns the pause before the next save.
+    pub(super) async fn save(&self) -> Duration {
+        let file = &self.file;
+        let mut unsaved = self.unsaved.lock().await;
+        let Some(bytes) = self.service_cache.take_snapshot().or(unsaved.take()) else {
+            return CHECK_INTERVAL;
+        };
+        let Err(error) = write_atomically(file, &bytes).await else {
+            return CHECK_INTERVAL + Duration::from_secs((bytes.len() / BYTES_PER_SECOND) as u64);
+        };
+        tracing::warn!(file = %file.display(), %error, "cannot save the cluster DNS snapshot");
+        *unsaved = Some(bytes);
+        // The standby would answer from the old file, however outdated it becomes.
+        match tokio::fs::remove_file(file).await {
+            // On a full disk, the new file may fit now.
+            Ok(()) => return Duration::ZERO,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(%error, "cannot remove the outdated cluster DNS snapshot"),
+        }
+        MAX_SAVE_INTERVAL
     }
 }
 
@@ -97,6 +117,27 @@ mod tests {
     fn resolves(service_cache: &ServiceCache, name: &str) -> Option<bool> {
         let answer = service_cache.lookup(&format!("{name}.d.svc.cluster.local"), QueryType::A)?;
         Some(matches!(answer, Answer::Found { .. }))
+    }
+
+    #[tokio::test]
+    async fn failed_save_leaves_no_outdated_file_and_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Arc::new(ServiceCache::new(Default::default()));
+        let saver = Saver::new(Arc::clone(&cache), dir.path());
+        cache.apply_service_event(service_list("old"));
+        cache.apply_slice_event(ReflectorEvent::Replace(Vec::new()));
+        saver.save().await;
+        let obstacle = saver.file.with_extension("new");
+        std::fs::create_dir(&obstacle).unwrap();
+        cache.apply_service_event(service_list("new"));
+        let pauses = [saver.save().await, saver.save().await];
+        assert_eq!(pauses, [Duration::ZERO, MAX_SAVE_INTERVAL]);
+        let restored = ServiceCache::new(Default::default());
+        assert!(!restore(&restored, dir.path()).await);
+        std::fs::remove_dir(&obstacle).unwrap();
+        saver.save().await;
+        assert!(restore(&restored, dir.path()).await);
+        assert_eq!(resolves(&restored, "new"), Some(true));
     }
 
     #[tokio::test]

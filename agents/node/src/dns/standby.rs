@@ -29,6 +29,9 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 const RETIREMENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a retired standby reads the queries that were already in its socket.
 const LINGER: Duration = Duration::from_millis(100);
+/// Without the Services, the standby can only forward queries. It first gives the agent this long to
+/// return.
+const UNSYNCED_DELAY: Duration = Duration::from_secs(2);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// Names the chain of the latest agent's standby. It retires the previous standby even if that agent
 /// cannot install its rules.
@@ -123,9 +126,8 @@ impl StandbyServer {
         let tcp = TcpListener::from_std(io::stdout().as_fd().try_clone_to_owned()?.into())?;
         let (cache, handler) = settings.build(env, &Arc::default(), Arc::default());
         let answer = async {
-            // Without the Services, it is better to leave the queries to the agent.
             if !snapshot::restore(&cache, &settings.data_dir).await {
-                return std::future::pending().await;
+                env.sleep(UNSYNCED_DELAY).await;
             }
             settings.reload_upstreams(&handler).await;
             let reload = async {
