@@ -83,8 +83,8 @@ struct Campaigner {
     inner: Arc<Inner>,
     /// The latest term in which this member has seen a candidate or a leader.
     latest_term: u64,
-    /// This member's vote at the last step.
-    own_vote: Option<Vote>,
+    /// This member's vote at the last step, and when it was first seen.
+    own_vote: Option<(Vote, MonoTime)>,
     election: Option<Election>,
     jitter: Duration,
     next_attempt: MonoTime,
@@ -151,9 +151,13 @@ impl Campaigner {
         let inner = self.inner.clone();
         let state = raft_state(&inner).await?;
         let term = state.vote.leader_id.term;
-        if self.own_vote.replace(state.vote) != Some(state.vote) {
+        if self.own_vote.is_none_or(|(vote, _)| vote != state.vote) {
+            self.own_vote = Some((state.vote, inner.now()));
+            self.held_back_since = None;
             // The election begins anew for a member that campaigns or votes in it.
-            self.latest_term = self.latest_term.min(term.saturating_sub(1));
+            if has_candidate(state.vote) {
+                self.latest_term = self.latest_term.min(term.saturating_sub(1));
+            }
             self.observe(state.vote);
         }
         let is_leading = state.role == ServerState::Leader && !inner.lease.has_passed(term);
@@ -186,6 +190,12 @@ impl Campaigner {
     /// Takes note of the election that a member's vote shows.
     fn observe(&mut self, vote: Vote) {
         let term = vote.leader_id.term;
+        if !has_candidate(vote) {
+            // A candidate that one member has refused can still win with the votes of others.
+            // Mutant M151: a member interrupts the election of a candidate that it has refused.
+            mutant!("M151", self.latest_term = self.latest_term.max(term));
+            return;
+        }
         if term > self.latest_term {
             self.held_back_since = None;
         }
@@ -194,12 +204,11 @@ impl Campaigner {
             self.election = None;
         } else if term > self.latest_term {
             self.latest_term = term;
-            if vote.leader_id.voted_for != MemberId::ZERO.get() {
-                self.election = Some(Election {
-                    seen_at: self.inner.now(),
-                    timeout: self.inner.timings.election.0 + self.jitter,
-                });
-            }
+            let own = self.own_vote.filter(|(own, _)| own.leader_id.term == term);
+            self.election = Some(Election {
+                seen_at: own.map_or(self.inner.now(), |(_, since)| since),
+                timeout: self.inner.timings.election.0 + self.jitter,
+            });
         }
     }
 
@@ -371,6 +380,11 @@ impl Campaigner {
             }
         }
     }
+}
+
+/// Returns false for the vote of a member that has entered a term without voting in it.
+fn has_candidate(vote: Vote) -> bool {
+    vote.committed || vote.leader_id.voted_for != MemberId::ZERO.get()
 }
 
 fn latest_term(answers: &Answers) -> u64 {

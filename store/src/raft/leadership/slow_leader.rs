@@ -201,6 +201,7 @@ async fn find_better_member(
         let other = membership.voter_ids().find(|id| *id != me)?;
         return Some((MemberId::new(other), HandOver::StallingDisk));
     });
+    let committed = inner.status.borrow().committed;
     // Commits also stall under overload, and while a follower gets a snapshot.
     let own = find_slow_view(inner, membership).await?;
     let own_latency = write_latency(membership, me, &own, Assume::Best);
@@ -241,11 +242,19 @@ async fn find_better_member(
             } else {
                 return None;
             };
-            Some((!can_lead, latency, member, reason))
+            // A member that lacks committed entries cannot win at once.
+            let is_behind = transfer::matched_in_term(inner, member) < Some(committed);
+            let is_worth_a_pause = !is_behind || symptom != Symptom::SlowDisk;
+            is_worth_a_pause.then_some(((!can_lead, is_behind), latency, member, reason))
         });
         better.min()
     };
-    let is_enough = |views: &Views| best(views).is_some_and(|(cannot_lead, ..)| !cannot_lead);
+    // While commits stall, the best member is usually behind.
+    let is_enough = |views: &Views| {
+        best(views).is_some_and(|((cannot_lead, is_behind), ..)| {
+            !cannot_lead && (!is_behind || has_stalled)
+        })
+    };
     let views = survey::other_views(inner, has_stalled, is_enough).await;
     best(&views).map(|(_, _, id, reason)| (id, reason))
 }

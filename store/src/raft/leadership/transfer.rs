@@ -34,10 +34,15 @@ pub(crate) async fn transfer_on_request(inner: &Inner, to: MemberId) -> Result<(
 
 /// Returns why `member` must not succeed this leader. A transfer cannot be taken back.
 async fn find_obstacle(inner: &Inner, member: MemberId) -> Option<&'static str> {
-    match futures::join!(is_much_worse(inner, member), gets_entries(inner, member)) {
-        (true, _) => Some("reaches no quorum, or depends on much slower disks"),
+    match futures::join!(
+        query::is_responsive(inner, member),
+        is_much_worse(inner, member),
+        gets_entries(inner, member)
+    ) {
+        (false, ..) => Some("does not respond, or is stopping"),
+        (_, true, _) => Some("reaches no quorum, or depends on much slower disks"),
         // Mutant M148: leadership is transferred to a member whose log is behind.
-        (_, false) => mutant!("M148", Some("has not caught up with the leader"), None),
+        (.., false) => mutant!("M148", Some("has not caught up with the leader"), None),
         _ => None,
     }
 }

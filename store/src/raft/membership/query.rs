@@ -134,6 +134,15 @@ pub(crate) async fn responsive_peers(inner: &Inner, timeout: Duration) -> Vec<Me
         .collect()
 }
 
+/// Returns whether another member responds and is not stopping.
+pub(crate) async fn is_responsive(inner: &Inner, member: MemberId) -> bool {
+    let stored = inner.current_membership();
+    let target = stored.nodes().filter(|(id, _)| **id == member.get());
+    let request = AdminRequest::GetMembership;
+    let replies = query_members(inner, target, PEER_QUERY_TIMEOUT, &request).await;
+    !replies.is_empty()
+}
+
 /// Returns the members that currently respond, including this one.
 pub(crate) async fn reachable_members(inner: &Inner) -> Vec<MemberId> {
     let mut ids = responsive_peers(inner, PEER_QUERY_TIMEOUT).await;

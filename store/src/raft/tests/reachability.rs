@@ -76,3 +76,17 @@ async fn leadership_is_not_transferred_to_a_member_without_a_quorum() {
     write(&cluster.node(leader), "k", "v").await.unwrap();
     assert_eq!(cluster.status(leader).term, before.term);
 }
+
+#[tokio::test(start_paused = true)]
+async fn leadership_is_not_transferred_to_a_dead_member() {
+    let (mut cluster, leader) = start(3).await;
+    cluster.converge().await;
+    let before = cluster.status(leader);
+    let dead = (leader + 1) % 3;
+    cluster.crash(dead).await;
+    let node = cluster.node(leader);
+    let error = node.transfer_leader(cluster.hosts[dead].id).await;
+    assert!(error.unwrap_err().to_string().contains("does not respond"));
+    write(&node, "k", "v").await.unwrap();
+    assert_eq!(cluster.status(leader).term, before.term);
+}
