@@ -92,6 +92,17 @@ fn is_about_links(problem: &Problem) -> bool {
     }
 }
 
+/// Returns whether `follower` follows `leader`, whose probes of its peer port fail. If most of its
+/// probes fail, the leader may only be unable to open new connections.
+fn fails_to_replicate(leader: &Member, follower: &Member) -> bool {
+    follower.leader == Some(leader.id)
+        && leader.reaches_quorum
+        && leader.report.probes.iter().any(|probe| {
+            (probe.member_id, probe.boot_id) == (follower.id.get(), follower.report.boot_id)
+                && probe.peer_error.as_ref().is_some_and(|it| !it.is_empty())
+        })
+}
+
 /// Returns what the probes of other members show of `local`, for its own report. Servers that hear
 /// different observers would otherwise each take the other for fitter.
 pub(super) fn known_link_problems(local: MemberId, members: &[Member]) -> Vec<Problem> {
@@ -121,7 +132,12 @@ fn compare<'a>(
     other: &Member,
     least: Impact,
 ) -> Option<Vec<&'a Problem>> {
-    let own = not_shared(counted.iter().copied(), other);
+    let mut own = not_shared(counted.iter().copied(), other);
+    // A follower that gets no entries takes no writes, although it needs seconds to notice that.
+    // Mutant M152: a leader blames itself for its broken link to the only other server.
+    if mutant!("M152", fails_to_replicate(member, other), false) {
+        own.retain(|p| !is_about_links(p));
+    }
     let mut others = not_shared(&other.report.problems, member);
     // A server that only misses its leader can replace that leader, and then serve its clients.
     let is_broken = |p: &&Problem| p.impact() == Impact::Failed && !is_about_links(p);

@@ -164,6 +164,19 @@ fn server_that_its_peers_cannot_reach_steps_aside_until_it_is_repaired() {
 }
 
 #[test]
+fn leader_that_has_only_its_old_connections_gives_way() {
+    let mut cluster = Cluster::new(3);
+    for follower in [1, 2] {
+        cluster.members[follower].leader = Some(id(0));
+        for (from, to) in [(0, follower), (follower, 0)] {
+            cluster.fail_api_probes(from, &[to]);
+            cluster.fail_peer_probes(from, &[to]);
+        }
+    }
+    assert_eq!(successors(&cluster.settle()), [1, 2]);
+}
+
+#[test]
 fn server_that_misses_the_leader_steps_aside_unless_the_leader_is_sick() {
     let mut cluster = Cluster::new(3);
     cluster.members[2].report.is_witness = true;
