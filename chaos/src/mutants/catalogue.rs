@@ -228,6 +228,8 @@ catalogue! {
     "M148" "store/src/raft/leadership/transfer.rs" "leadership is transferred to a member whose log is behind", "Kontiki 0.4.0" => "liveness-progress" | "liveness-needless-election";
     "M149" "src/server/src/fitness/judge.rs" "a leader with a slow disk gives way to a server that hands back", "Kontiki 0.4.0" => "liveness-needless-election" | "liveness-needless-move";
     "M150" "store/src/raft/leadership/nomination.rs" "a nominee keeps leading a quorum that cannot commit", "a disk that hangs" => "liveness-progress";
+    "M151" "store/src/raft/leadership/campaign.rs" "a member interrupts the election of a candidate that it has refused", "a successor with a slow disk" => "liveness-needless-election";
+    "M152" "src/server/src/fitness/judge.rs" "a leader blames itself for its broken link to the only other server", "two servers and a witness" => "liveness-needless-move";
 }
 
 #[cfg(test)]

@@ -82,9 +82,15 @@ pub(super) fn slowest_fsync(conditions: &Conditions) -> Duration {
     running.filter_map(|it| it.fsync).max().unwrap_or_default()
 }
 
-/// Returns the longest time without a write, and the time after which the leader no longer changes.
+/// Returns the time after which writes succeed, and the leader no longer changes.
 pub(super) fn recovery_time(conditions: &Conditions) -> Duration {
     RECOVERY_TIME + slowest_fsync(conditions) * RECOVERY_FSYNCS
+}
+
+/// Returns the longest time without a write. Over a link that loses half of its packets, a member can
+/// win an election by luck and then commit nothing, so that the recovery begins again.
+pub(super) fn max_outage(conditions: &Conditions) -> Duration {
+    recovery_time(conditions) * (1 + u32::from(is_erratic(conditions)))
 }
 
 /// Returns whether links come and go, so that a leader can lose its majority at any time.
@@ -127,6 +133,17 @@ pub(super) fn may_time_out(conditions: &Conditions, member: usize) -> bool {
 /// Returns whether the webhook fails writes through `server`.
 pub(super) fn fails_admission(conditions: &Conditions, server: usize) -> bool {
     conditions.needs_webhook && conditions.machines[server].misses_webhook
+}
+
+/// Returns whether the leader may need a lossy link, because every member with working links to a
+/// majority is a witness or misses the webhook.
+pub(super) fn may_need_lossy_link(conditions: &Conditions, witness: Option<usize>) -> bool {
+    let mut servers = (0..conditions.machines.len()).filter(|n| witness != Some(*n));
+    is_erratic(conditions)
+        && servers.all(|server| {
+            fails_admission(conditions, server)
+                || commit_time(conditions, server, |n| link_works(conditions, server, n)).is_none()
+        })
 }
 
 /// Returns whether no other server would be better for clients than `server`, at any moment of the

@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use super::conditions::Conditions;
 use super::expectation::{
-    can_progress, fails_admission, is_erratic, is_sound, may_time_out, must_stay, recovery_time,
-    slowest_fsync,
+    can_progress, fails_admission, is_erratic, is_sound, max_outage, may_need_lossy_link,
+    may_time_out, must_stay, recovery_time, slowest_fsync,
 };
 use super::testbed::{Routing, Testbed};
 use crate::check::Violation;
@@ -18,6 +18,8 @@ const SETTLED_TIME: Duration = Duration::from_secs(12);
 const SETTLED_FSYNCS: u32 = 4;
 /// The longest pause between two writes of a settled cluster, apart from two fsyncs.
 const SETTLED_WRITE_GAP: Duration = Duration::from_secs(2);
+/// The same if commits cross a link that loses half of its packets.
+const LOSSY_WRITE_GAP: Duration = Duration::from_secs(10);
 
 /// The name of a check, and how it has failed.
 type Failure = (&'static str, String);
@@ -121,11 +123,15 @@ impl Phase {
     fn check_writes(&mut self, testbed: &Testbed) -> Result<(), Failure> {
         let gap = testbed.writers.last_write().max(self.started).elapsed();
         self.longest_gap = self.longest_gap.max(gap);
-        if gap > recovery_time(&self.conditions) {
+        if gap > max_outage(&self.conditions) {
             let what = format!("no write has succeeded for {gap:?}");
             return Err(("liveness-progress", what));
         }
-        if gap > SETTLED_WRITE_GAP + slowest_fsync(&self.conditions) * 2 {
+        let max_gap = match may_need_lossy_link(&self.conditions, testbed.witness()) {
+            true => LOSSY_WRITE_GAP,
+            false => SETTLED_WRITE_GAP,
+        };
+        if gap > max_gap + slowest_fsync(&self.conditions) * 2 {
             self.unsettle(3, "liveness-progress", "writes are still interrupted")?;
         }
         Ok(())

@@ -66,6 +66,9 @@ scenarios! {
     3 ServersAndWitness: server_that_the_leader_cannot_call_gets_no_clients,
     3 ServersAndWitness: witness_with_the_latest_entries_leads_and_hands_over,
     5 Stores: nominee_whose_quorum_has_a_hung_disk_hands_over_at_once,
+    3 ServersAndWitness: server_that_gets_no_entries_gives_way_to_a_leader_that_fails_probes,
+    3 Stores: old_leader_does_not_outrun_its_slow_successor,
+    3 ServersAndWitness: leader_keeps_its_clients_while_a_broken_link_changes,
 }
 
 fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
@@ -126,6 +129,26 @@ async fn time_with(
         total += before.elapsed() * u32::from(is_true(testbed));
     }
     total
+}
+
+async fn wait_until(testbed: &mut Testbed, is_true: impl Fn(&Testbed) -> bool) -> Checked {
+    let started = Instant::now();
+    while !is_true(testbed) && started.elapsed() < Duration::from_mins(1) {
+        testbed.step().await;
+    }
+    let what = "the scenario's next step has not come within a minute";
+    ensure(is_true(testbed), "liveness-progress", what)
+}
+
+/// Asks `leader` for a transfer, and does not wait for the result.
+fn move_leader(testbed: &Testbed, leader: usize, successor: usize) {
+    let cluster = &testbed.cluster;
+    let members = cluster.member(leader).zip(cluster.member(successor));
+    if let Some(((member, target), process)) = members.zip(cluster.process(leader)) {
+        let to = target.service().raft_status().id;
+        let moving = member.service().consensus.transfer_leader(to);
+        process.spawn(async move { drop(moving.await) });
+    }
 }
 
 /// Lets one of five members miss some writes, and returns it.
@@ -311,13 +334,7 @@ async fn move_leader_refuses_a_member_that_gets_no_entries(testbed: &mut Testbed
     let mut conditions = Conditions::healthy(3);
     conditions.set_link(leader, behind, LinkFault::SmallPackets);
     settle(testbed, conditions.clone(), true).await?;
-    let cluster = &testbed.cluster;
-    let members = cluster.member(leader).zip(cluster.member(behind));
-    if let Some(((member, target), process)) = members.zip(cluster.process(leader)) {
-        let to = target.service().raft_status().id;
-        let moving = member.service().consensus.transfer_leader(to);
-        process.spawn(async move { drop(moving.await) });
-    }
+    move_leader(testbed, leader, behind);
     settle(testbed, conditions, true).await.map(drop)
 }
 
@@ -448,6 +465,27 @@ async fn server_that_the_leader_cannot_call_gets_no_clients(testbed: &mut Testbe
     settle(testbed, conditions, true).await.map(drop)
 }
 
+async fn server_that_gets_no_entries_gives_way_to_a_leader_that_fails_probes(
+    testbed: &mut Testbed,
+) -> Checked {
+    // The holder of the floating address must not be the leader.
+    let holder = testbed.routing.holder.unwrap_or_default();
+    let mut conditions = with_slow_disks(3, &[holder], 600);
+    settle(testbed, conditions.clone(), true).await?;
+    let leader = testbed.leader.0;
+    let narrow = ((leader, holder), LinkFault::SmallPackets);
+    conditions.links.extend([narrow]);
+    testbed.apply(conditions).await;
+    let node = |n: usize| testbed.cluster.hosts[n].node;
+    let blocked = [0, holder].map(|from| (node(from), node(leader), Port::Api));
+    testbed.cluster.net.set_blocked(blocked.into());
+    wait(testbed, Duration::from_secs(25)).await;
+    let routing = &testbed.routing;
+    let has_moved = routing.holder == Some(leader) && routing.endpoints == [leader];
+    let what = format!("writes fail through n{holder}, and clients go to {routing:?}");
+    ensure(has_moved, "liveness-clients", what)
+}
+
 async fn witness_with_the_latest_entries_leads_and_hands_over(testbed: &mut Testbed) -> Checked {
     let leader = testbed.leader.0;
     let mut conditions = Conditions::healthy(3);
@@ -455,4 +493,46 @@ async fn witness_with_the_latest_entries_leads_and_hands_over(testbed: &mut Test
     hold(testbed, conditions.clone(), Duration::from_millis(600)).await;
     power_off(&mut conditions, leader);
     settle(testbed, conditions, false).await.map(drop)
+}
+
+async fn old_leader_does_not_outrun_its_slow_successor(testbed: &mut Testbed) -> Checked {
+    let [leader, successor, behind] = roles(testbed);
+    let term = testbed.leader.1;
+    let mut slow = with_slow_disks(3, &[successor], 3_500);
+    slow.set_link(leader, behind, LinkFault::SmallPackets);
+    hold(testbed, slow.clone(), Duration::from_secs(10)).await;
+    move_leader(testbed, leader, successor);
+    let term_of = |it: &Testbed, n| {
+        let vote = it.cluster.member(n).and_then(|it| it.probe().wal.vote);
+        vote.map_or(0, |vote| vote.term.get())
+    };
+    // The old leader enters the next term before it has heard of the successor's campaign.
+    let mut cut = slow.clone();
+    cut.set_link(leader, successor, LinkFault::Cut);
+    for (member, next) in [(successor, cut), (leader, slow)] {
+        wait_until(testbed, |it| term_of(it, member) > term).await?;
+        testbed.apply(next).await;
+    }
+    wait_until(testbed, |it| it.leader.1 > term).await?;
+    let what = format!("n{} has won term {}", testbed.leader.0, testbed.leader.1);
+    let has_won = testbed.leader == (successor, term + 1);
+    ensure(has_won, "liveness-needless-election", what)
+}
+
+async fn leader_keeps_its_clients_while_a_broken_link_changes(testbed: &mut Testbed) -> Checked {
+    let leader = testbed.leader.0;
+    let mut blocked = Conditions::healthy(3);
+    blocked
+        .links
+        .insert((leader, 3 - leader), LinkFault::Blocked);
+    settle(testbed, blocked, true).await?;
+    // The follower catches up before the leader's next probe, and so looks healthy for seconds.
+    wait(testbed, Duration::from_millis(2_400)).await;
+    hold(testbed, Conditions::healthy(3), Duration::from_millis(400)).await;
+    let mut narrow = Conditions::healthy(3);
+    narrow.set_link(leader, 3 - leader, LinkFault::SmallPackets);
+    testbed.apply(narrow).await;
+    let moved = time_with(testbed, 12, |it| it.routing.holder != Some(leader)).await;
+    let what = format!("the leader has lost the floating address for {moved:?}");
+    ensure(moved.is_zero(), "liveness-needless-move", what)
 }
