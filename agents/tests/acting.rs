@@ -528,6 +528,32 @@ async fn unlistable_kind_fails_readiness_but_does_not_block_node_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn paused_informers_keep_no_objects_and_catch_up_afterwards() {
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    create_namespace(&fake);
+    let server = start_server(&api, &[], None).await;
+    let caches = &server.caches;
+    eventually("the caches have synced", || caches.has_synced()).await;
+    caches.set_paused(true);
+    fake.create(deployment(1));
+    // The metadata informer is not paused.
+    eventually("the event has been sent", || {
+        let state = caches.state();
+        let mut objects = state.graph.all();
+        objects.any(|(id, _)| id.kind == Kind::Deployment)
+    })
+    .await;
+    assert_eq!(caches.state().count(Kind::Deployment), 0);
+    assert!(caches.check_ready().is_err());
+    caches.set_paused(false);
+    eventually("the Deployment is cached", || {
+        caches.has_synced() && caches.state().count(Kind::Deployment) == 1
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unserved_kind_blocks_neither_controllers_nor_scheduler() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
-use kontiki_base::{Revision, Uid};
+use kontiki_base::{Code, Revision, Uid};
 use kontiki_client::ApiConfig;
 use kontiki_client::api::Client;
 use kontiki_client::error::{ApiError, ConfigError};
@@ -101,6 +101,7 @@ pub struct Caches {
     /// Tells the informers to open their watches again, at the client's current server.
     pub(super) reconnect: Notify,
     memory_bytes: AtomicUsize,
+    is_paused: AtomicBool,
 }
 
 impl std::fmt::Debug for Caches {
@@ -152,6 +153,7 @@ impl Caches {
             unready_nodes: Mutex::default(),
             reconnect: Notify::new(),
             memory_bytes: AtomicUsize::new(0),
+            is_paused: AtomicBool::new(false),
         }))
     }
 
@@ -202,6 +204,23 @@ impl Caches {
     /// API server. It can be several seconds old.
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Stops or resumes the informers. A server pauses them while it has no memory for objects that
+    /// larger servers keep accepting.
+    pub fn set_paused(&self, is_paused: bool) {
+        if self.is_paused.swap(is_paused, Ordering::AcqRel) != is_paused {
+            self.progressed.notify_waiters();
+        }
+    }
+
+    /// Fails while the informers are paused, so that they close their streams and try again later.
+    pub(super) fn ensure_not_paused(&self) -> Result<(), ApiError> {
+        if self.is_paused.load(Ordering::Acquire) {
+            let message = "the objects do not fit into this server's memory";
+            return Err(ApiError::new("cache", Code::NoSpace, message));
+        }
+        Ok(())
     }
 
     /// See [`ClusterState::oversized_namespaces`]. Returns `None` instead of waiting for the lock,
@@ -282,9 +301,11 @@ impl Caches {
         Revision::new(self.progress[kind.index()].revision.load(Ordering::Acquire))
     }
 
-    /// Returns whether every kind has completed its initial list.
+    /// Returns whether every kind has completed its initial list, and the informers are not paused.
     pub fn has_synced(&self) -> bool {
-        self.metadata_synced.load(Ordering::Acquire) && self.unlisted_kinds().is_empty()
+        self.metadata_synced.load(Ordering::Acquire)
+            && !self.is_paused.load(Ordering::Acquire)
+            && self.unlisted_kinds().is_empty()
     }
 
     /// Returns why the stored objects cannot be read, for example for lack of an encryption key.
@@ -316,6 +337,9 @@ impl Caches {
             .collect();
         if !self.metadata_synced.load(Ordering::Acquire) {
             unlisted.push("the metadata of all kinds".into());
+        }
+        if self.is_paused.load(Ordering::Acquire) {
+            unlisted.push("the objects that do not fit into this server's memory".into());
         }
         if unlisted.is_empty() {
             Ok(())

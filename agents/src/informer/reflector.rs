@@ -63,6 +63,7 @@ impl ListWatch for Informer {
         &mut self,
         (event, revision): Self::Event,
     ) -> Result<Option<Revision>, ApiError> {
+        self.caches.ensure_not_paused()?;
         handle_watch_event(&self.caches, self.kind, event, revision);
         self.caches.queue.wait_for_capacity().await;
         Ok(Some(revision))
@@ -112,6 +113,7 @@ async fn list(caches: &Caches, kind: Kind) -> Result<Revision, ApiError> {
     let mut pages = caches.client.list_pages(kind, &watch_scope(kind)).await?;
     let mut stale_keys: BTreeSet<ObjectKey> = caches.state().keys(kind).into_iter().collect();
     while let Some(objects) = pages.next().await? {
+        caches.ensure_not_paused()?;
         for object in objects {
             if let Some(key) = dispatch::apply(caches, kind, &object) {
                 stale_keys.remove(&key);

@@ -32,6 +32,7 @@ pub(crate) async fn run(ctx: ControllerContext) {
 
 async fn reconcile(ctx: &ControllerContext) -> Result<()> {
     reconcile_loop::defer_to_leader(ctx).await;
+    ctx.verbs.ensure_clock_is_right()?;
     let secrets = ctx.storage.builtin_type("", "v1", "secrets");
     let mut signers = Vec::new();
     for cached in ctx

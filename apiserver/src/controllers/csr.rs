@@ -50,6 +50,7 @@ impl CsrController {
 
     async fn reconcile(&self) -> Result<()> {
         reconcile_loop::defer_to_leader(&self.ctx).await;
+        self.ctx.verbs.ensure_clock_is_right()?;
         let checks = Checks::new(&self.authorizer);
         loop {
             let outcome = self.advance_all(&checks).await;

@@ -29,6 +29,7 @@ pub(crate) async fn run(ctx: ControllerContext) {
 }
 
 async fn delete_expired(ctx: &ControllerContext) -> Result<()> {
+    ctx.verbs.ensure_clock_is_right()?;
     let resource_type = ctx.storage.builtin_type(GROUP, "v1", RESOURCE);
     let cutoff = ctx.env.now_seconds() - REQUEST_TTL_SECONDS;
     let mut outcome = Ok(());

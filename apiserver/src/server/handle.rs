@@ -178,6 +178,12 @@ impl ApiHandle {
         self.parts.advertise.set_states(states);
     }
 
+    /// Sets whether this server's clock differs from the majority's. While it does, the server issues
+    /// no tokens or certificates, and deletes nothing for its age.
+    pub fn set_wrong_clock(&self, is_wrong: bool) {
+        self.parts.verbs.set_wrong_clock(is_wrong);
+    }
+
     /// Returns the names of the current encryption keys.
     pub fn key_names(&self) -> KeyNames {
         self.parts.security.key_names()
@@ -217,9 +223,9 @@ impl ApiHandle {
         self.parts.storage.watch_cache.count_objects(kv).await;
     }
 
-    /// Returns whether the objects exceed [`ObjectLimits::write_bytes`].
-    pub fn has_too_many_objects(&self) -> bool {
-        self.parts.storage.watch_cache.is_full()
+    /// Returns whether a resource that the controllers keep exceeds [`ObjectLimits::cache_bytes`].
+    pub fn lacks_required_cache(&self) -> bool {
+        self.parts.storage.watch_cache.lacks_required_cache()
     }
 
     /// Reports that the objects are near their limits, or beyond them.

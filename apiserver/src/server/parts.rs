@@ -153,6 +153,7 @@ impl Parts {
             authorizer: authorizer.clone(),
             admission,
             exhaustion: Exhaustion::default(),
+            has_wrong_clock: false.into(),
             watchers: metrics.watchers.clone(),
             locks: WriteLocks::default(),
             recent_revisions: Default::default(),

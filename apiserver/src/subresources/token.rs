@@ -126,6 +126,7 @@ impl Subresources {
         options: &WriteOptions,
         warnings: &mut Vec<String>,
     ) -> Result<Value> {
+        self.verbs.ensure_clock_is_right()?;
         self.admission
             .admit_request(user, account, "token", &mut request, options)
             .await?;

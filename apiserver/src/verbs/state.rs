@@ -1,9 +1,12 @@
 //! [`Verbs`]: what the verbs read, call and lock.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use kontiki_base::Code;
 use kontiki_base::env::Env;
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_registry::status::Status;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -32,6 +35,7 @@ pub(crate) struct Verbs {
     pub(crate) recent_revisions: RecentRevisions,
     /// Whether commits store their user and time, for the object history.
     pub(crate) records_writers: bool,
+    pub(crate) has_wrong_clock: AtomicBool,
 }
 
 /// Locks that make writes on this server take turns, where they would otherwise conflict.
@@ -46,6 +50,21 @@ pub(crate) struct WriteLocks {
 }
 
 impl Verbs {
+    pub(crate) fn set_wrong_clock(&self, is_wrong: bool) {
+        self.has_wrong_clock.store(is_wrong, Ordering::Relaxed);
+    }
+
+    /// Call this before dating a credential, or deleting an object because it has expired.
+    pub(crate) fn ensure_clock_is_right(&self) -> Result<(), Status> {
+        if self.has_wrong_clock.load(Ordering::Relaxed) {
+            return Err(Status::new(
+                Code::Unavailable,
+                "this server's clock differs from that of the other servers: use another server",
+            ));
+        }
+        Ok(())
+    }
+
     /// Serializes this server's Service writes, because only one of several concurrent allocations
     /// can commit. Takes no lock if webhooks or policies may apply, because a webhook may itself
     /// write a Service.

@@ -628,6 +628,7 @@ mod tests {
             locks: Default::default(),
             recent_revisions: Default::default(),
             records_writers: false,
+            has_wrong_clock: false.into(),
         })
     }
 

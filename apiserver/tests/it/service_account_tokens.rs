@@ -253,6 +253,16 @@ async fn token_request_must_match_the_service_account_uid() {
 }
 
 #[tokio::test]
+async fn server_with_a_wrong_clock_issues_no_tokens() {
+    let (server, _) = start().await;
+    for (is_wrong, code) in [(true, 503), (false, 201)] {
+        server.handle.set_wrong_clock(is_wrong);
+        let response = server.post(ROBOT_TOKEN_PATH, &json!({"spec": {}})).await;
+        assert_eq!(response.0, code, "{}", response.1);
+    }
+}
+
+#[tokio::test]
 async fn invalid_token_requests_are_rejected() {
     let (server, pod) = start().await;
     server

@@ -258,7 +258,7 @@ impl<'a> ServerLifecycle<'a> {
                 Box::pin(installed.supersession.watch_peers(&self.records.0, port))
             })),
             join_all(api.map(|api| self.sync_api_server(api))),
-            join_all(api.map(|api| self.sync_endpoint_states(api))),
+            join_all(api.map(|api| self.sync_verdict(api))),
             diagnosis::monitor_quorum(&self.records.0, |reason| api
                 .iter()
                 .for_each(|api| api.set_no_quorum_reason(reason.clone()))),
@@ -370,12 +370,13 @@ impl<'a> ServerLifecycle<'a> {
         }
     }
 
-    /// Tells the API server which servers belong in the `kubernetes` Service. This has its own loop,
-    /// because it must not wait for the store.
-    async fn sync_endpoint_states(&self, api: &ApiHandle) {
+    /// Tells the API server which servers belong in the `kubernetes` Service, and whether its clock is
+    /// wrong. This has its own loop, because it must not wait for the store.
+    async fn sync_verdict(&self, api: &ApiHandle) {
         let mut verdict = self.monitor.verdict();
         loop {
             api.set_endpoint_states(verdict.borrow_and_update().endpoints.clone());
+            api.set_wrong_clock(verdict.borrow().has_wrong_clock);
             // The monitor's pulse reports that its thread has stopped.
             if verdict.changed().await.is_err() {
                 return;

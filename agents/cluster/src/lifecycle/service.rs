@@ -440,7 +440,8 @@ impl MachinesService {
 #[tonic::async_trait]
 impl Machines for MachinesService {
     async fn describe(&self, _: Request<Nothing>) -> RpcResult<pb::Description> {
-        let ready = self.ready.load(Ordering::Relaxed);
+        // Nodes renew their certificates by the time of a server that is ready.
+        let ready = self.ready.load(Ordering::Relaxed) && !(self.fitness)().has_wrong_clock;
         let servers = self.records.servers().await.map_err(unavailable)?;
         let servers = servers
             .iter()

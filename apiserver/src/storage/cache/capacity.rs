@@ -25,6 +25,8 @@ const MAX_POD_COMPRESSION: usize = 16;
 const SHARE_PER_FREE_BYTE: usize = 3;
 /// The reserve is this part of [`ObjectLimits::write_bytes`], on top of it.
 const RESERVE_DIVISOR: usize = 16;
+/// A namespace that is over its share can still replace pods, with this part of the free memory.
+const HEADROOM_DIVISOR: usize = 8;
 /// A large oversized resource is not loaded until it has stopped shrinking for this long, because
 /// the deletions need the memory.
 const SHRINKING_PERIOD: Duration = Duration::from_secs(10);
@@ -110,6 +112,9 @@ pub(super) struct Capacity {
     reserved_bytes: usize,
     /// The part of that which no cache holds yet.
     pub(super) unloaded_bytes: usize,
+    /// The size up to which each owner that is over its share may use the reserve. A share shrinks
+    /// when others grow, which must not take away what its owner has.
+    ceilings: BTreeMap<String, usize>,
 }
 
 /// Returns whether the server works without the cache of this resource.
@@ -171,6 +176,9 @@ impl Capacity {
             }
         }
         self.resources = resources;
+        if !self.is_scarce() {
+            self.ceilings.clear();
+        }
     }
 
     /// Returns what the cache of each resource needs.
@@ -254,9 +262,23 @@ impl Capacity {
             .sum()
     }
 
+    /// Returns whether `owner`, a namespace or a cluster-scoped resource, may get more than `owned`.
+    fn is_within_share(&mut self, owner: &str, owned: usize, share: Share) -> bool {
+        let free = self.free_bytes(share);
+        if owned / SHARE_PER_FREE_BYTE < free {
+            self.ceilings.remove(owner);
+            return true;
+        }
+        if share == Share::Normal {
+            return false;
+        }
+        let ceiling = self.ceilings.entry(owner.into());
+        owned < *ceiling.or_insert(owned + free / HEADROOM_DIVISOR)
+    }
+
     /// Fails if there is no memory for another object with this storage prefix and namespace.
     pub(super) fn check_write(
-        &self,
+        &mut self,
         prefix: &str,
         namespace: &str,
         share: Share,
@@ -277,6 +299,11 @@ impl Capacity {
         let is_system = matches!(namespace, "kube-system" | "kube-node-lease")
             || prefix == "/registry/minions/";
         let name = display_name(prefix);
+        let owner = if namespace.is_empty() {
+            prefix
+        } else {
+            namespace
+        };
         let cause = if is_system && owned < limits.cache_bytes / 4 {
             return Ok(());
         } else if is_oversized {
@@ -285,7 +312,7 @@ impl Capacity {
         } else if free == 0 {
             let limit = limits.write_bytes >> 20;
             format!("the cluster's objects take all of the {limit} MiB that there are for them")
-        } else if owned / SHARE_PER_FREE_BYTE >= free {
+        } else if !self.is_within_share(owner, owned, share) {
             let owner = match namespace {
                 "" => name.to_owned(),
                 _ => format!("the objects in namespace {namespace}"),
@@ -304,10 +331,10 @@ impl Capacity {
         resources.filter(|(prefix, _)| *prefix != EVENTS_PREFIX)
     }
 
-    /// Returns whether the objects exceed the limit for writes.
-    pub(super) fn is_full(&self) -> bool {
-        self.free_bytes(Share::Normal) == 0
-            || self.counted().any(|(_, resource)| resource.is_oversized)
+    /// Returns whether a resource that the controllers keep does not fit.
+    pub(super) fn lacks_required_cache(&self) -> bool {
+        let mut resources = self.counted();
+        resources.any(|(prefix, resource)| resource.is_oversized && !is_optional(prefix))
     }
 
     pub(super) fn problem(&self) -> Option<Problem> {
@@ -380,7 +407,7 @@ mod tests {
     #[test]
     fn namespace_gets_three_quarters_of_what_the_others_leave() {
         let accepts = |objects: &[(&str, &str, usize)]| {
-            let capacity = capacity_with(objects);
+            let mut capacity = capacity_with(objects);
             ["a", "b", "kube-system"]
                 .map(|name| capacity.check_write(PODS, name, Share::Normal).is_ok())
         };
@@ -394,11 +421,22 @@ mod tests {
 
     #[test]
     fn reserve_is_shared_like_the_rest() {
-        let accepts = |mib| {
-            let capacity = capacity_with(&[(WIDGETS, "a", mib)]);
-            ["a", "b"].map(|name| capacity.check_write(PODS, name, Share::WithReserve).is_ok())
-        };
-        assert_eq!([accepts(78), accepts(80)], [[true; 2], [false, true]]);
+        let mut capacity = capacity_with(&[]);
+        let refused_at = (70..100).find(|mib| {
+            store(&mut capacity, WIDGETS, "a", *mib);
+            plan(&mut capacity, &[]);
+            capacity.check_write(PODS, "a", Share::WithReserve).is_err()
+        });
+        assert_eq!(refused_at, Some(84));
+        assert!(capacity.check_write(PODS, "b", Share::Normal).is_ok());
+    }
+
+    #[test]
+    fn growth_of_another_namespace_does_not_stop_the_replacement_of_pods() {
+        let mut capacity = capacity_with(&[(WIDGETS, "steady", 60), (WIDGETS, "growing", 30)]);
+        let mut accepts = |share| capacity.check_write(PODS, "steady", share).is_ok();
+        assert!(!accepts(Share::Normal));
+        assert!((0..500).all(|_| accepts(Share::WithReserve)));
     }
 
     #[test]
@@ -413,7 +451,7 @@ mod tests {
 
     #[test]
     fn oversized_resource_does_not_stop_the_others() {
-        let capacity = capacity_with(&[(WIDGETS, "a", 130), (GADGETS, "a", 10)]);
+        let mut capacity = capacity_with(&[(WIDGETS, "a", 130), (GADGETS, "a", 10)]);
         assert!(capacity.is_oversized(WIDGETS) && !capacity.is_oversized(GADGETS));
         assert_eq!(capacity.unloaded_bytes / MIB, 10);
         assert!(capacity.check_write(WIDGETS, "b", Share::Normal).is_err());

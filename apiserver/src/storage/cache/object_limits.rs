@@ -67,9 +67,8 @@ impl WatchCache {
         self.capacity.lock().unloaded_bytes
     }
 
-    /// Returns whether the objects exceed [`ObjectLimits::write_bytes`].
-    pub(crate) fn is_full(&self) -> bool {
-        self.capacity.lock().is_full()
+    pub(crate) fn lacks_required_cache(&self) -> bool {
+        self.capacity.lock().lacks_required_cache()
     }
 
     pub(crate) fn capacity_problem(&self) -> Option<Problem> {

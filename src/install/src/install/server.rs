@@ -468,7 +468,7 @@ async fn check_server_ready(
                 .await?
                 .1
                 .ready,
-            "the API server is loading its caches"
+            "the API server is loading its caches, or its clock differs from the other servers'"
         );
     }
     Ok(())

@@ -26,6 +26,8 @@ pub(super) struct Reports {
     local: watch::Sender<Vitals>,
     /// The vitals of each peer, and when they arrived.
     peers: watch::Sender<BTreeMap<MemberId, (MonoTime, Vitals)>>,
+    /// The memory budget that each other voter has last reported.
+    memory_budgets: watch::Sender<BTreeMap<MemberId, u64>>,
     /// The witnesses, and the servers that are less fit than another.
     cannot_lead: watch::Sender<Vec<MemberId>>,
     /// A response carries the grant of the claim in its request.
@@ -40,6 +42,7 @@ impl Reports {
             env: store.env.clone(),
             local: watch::Sender::default(),
             peers: watch::Sender::default(),
+            memory_budgets: watch::Sender::default(),
             cannot_lead: watch::Sender::default(),
             address_lease,
         });
@@ -55,14 +58,18 @@ impl Reports {
         self.cannot_lead.send_replace(members);
     }
 
+    /// Returns the budgets of the other voters, including those that are down. A witness has 0.
     pub(super) fn peer_memory_budgets(&self) -> Vec<u64> {
-        let now = self.env.now_mono();
-        let peers = self.peers.borrow();
-        let servers = peers.values().filter(|(at, vitals)| {
-            let is_server = vitals.fitness.as_ref().is_some_and(|f| !f.is_witness);
-            is_server && now.since(*at) <= MAX_REPORT_AGE
+        let Some(store) = self.store.upgrade() else {
+            return Vec::new();
+        };
+        let members = store.raft_status().members;
+        let mut budgets = Vec::new();
+        self.memory_budgets.send_modify(|known| {
+            known.retain(|id, _| members.iter().any(|m| m.id == *id && !m.learner));
+            budgets.extend(known.values());
         });
-        servers.map(|(_, vitals)| vitals.memory_budget).collect()
+        budgets
     }
 
     /// Returns the highest index that a peer has recently applied.
@@ -177,6 +184,13 @@ impl VitalsHandler for Reports {
         let id = report.member_id;
         let now = self.env.now_mono();
         self.address_lease.receive(now, report);
+        // A server that has just started has not collected its vitals yet.
+        if report.is_witness || vitals.memory_budget > 0 {
+            let budget = vitals.memory_budget * u64::from(!report.is_witness);
+            self.memory_budgets.send_modify(|known| {
+                known.insert(MemberId::new(id), budget);
+            });
+        }
         self.peers.send_modify(|peers| {
             peers.retain(|_, (at, _)| now.since(*at) <= MAX_REPORT_AGE);
             peers.insert(MemberId::new(id), (now, vitals));

@@ -67,12 +67,18 @@ impl Budget {
     }
 
     /// Returns the budget that the cluster's objects must fit into: the largest one that remains
-    /// when any minority of `servers` is lost. A single small server therefore stops no writes on
-    /// the others.
-    pub(super) fn of_cluster(self, mut servers: Vec<u64>) -> Self {
-        servers.push(self.0);
-        servers.sort_unstable();
-        Self(servers[servers.len() / 2])
+    /// when any minority of the voters is lost. A single small server therefore stops no writes on
+    /// the others, unless the third voter is a witness, whose budget in `voters` is 0.
+    pub(super) fn of_cluster(self, mut voters: Vec<u64>) -> Self {
+        voters.push(self.0);
+        voters.sort_unstable();
+        let mut remaining = voters[voters.len() / 2..].iter().copied();
+        remaining.find(|bytes| *bytes > 0).map_or(self, Self)
+    }
+
+    /// Returns whether the others can hold clearly more. Equal machines can differ a little.
+    pub(super) const fn is_smaller_than(self, cluster: Self) -> bool {
+        self.0 < cluster.0 / 16 * 15
     }
 
     /// Returns the limits for objects while the process uses this much memory, `by_controllers` of it
@@ -134,8 +140,9 @@ mod tests {
         assert_eq!(
             cluster(&[200]),
             800,
-            "after the loss of the other large one"
+            "after the removal of the other large one"
         );
+        assert_eq!([cluster(&[200, 0]), cluster(&[0, 0])], [200, 800]);
         assert_eq!(cluster(&[800, 400, 200, 200]), 400);
     }
 

@@ -123,7 +123,7 @@ impl MemoryManager {
         let _ = encode_registry(out, &registry);
     }
 
-    /// Runs the background tasks forever. `peer_budgets` returns those of the other servers.
+    /// Runs the background tasks forever. `peer_budgets` returns those of the other voters.
     pub(crate) async fn run(
         &self,
         store: &StoreHandle,
@@ -192,7 +192,10 @@ impl MemoryManager {
                 }
             }
             previous_pressure = pressure;
-            let is_too_small = self.budget.0 < cluster.0 && api.has_too_many_objects();
+            // Such a server refuses writes that the others would take.
+            let is_too_small =
+                self.budget.is_smaller_than(cluster) && api.object_memory_problem().is_some();
+            caches.set_paused(is_too_small && api.lacks_required_cache());
             let is_exhausted = pressure == Pressure::Critical || is_too_small;
             self.is_exhausted.store(is_exhausted, Ordering::Relaxed);
             self.usage.send_replace(holders);
