@@ -78,9 +78,11 @@ fn not_shared<'a>(
     problems.into_iter().filter(|own| !is_shared(own)).collect()
 }
 
-fn lacks_leader(problems: &[&Problem]) -> bool {
+/// Returns whether a server with these problems has no path to its leader, or a disk that hangs.
+fn cannot_write(problems: &[&Problem]) -> bool {
+    let has_hung_disk = |p: &Problem| p.cause == Cause::SlowDisk && p.impact() == Impact::Failed;
     let mut problems = problems.iter();
-    problems.any(|p| p.cause == Cause::NoLeader || p.subject == LINK_TO_LEADER)
+    problems.any(|p| p.cause == Cause::NoLeader || p.subject == LINK_TO_LEADER || has_hung_disk(p))
 }
 
 /// Returns whether only failed probes between members show `problem`, apart from those of a leader.
@@ -147,7 +149,7 @@ fn compare<'a>(
     }
     // A server that reaches its leader takes writes, whichever of its other links are broken.
     // Mutant M143: a server without a leader keeps its clients if the others miss a peer.
-    if mutant!("M143", lacks_leader(&own), false) {
+    if mutant!("M143", cannot_write(&own), false) {
         others.retain(|p| !is_about_links(p));
     }
     let others = score(&others, least);

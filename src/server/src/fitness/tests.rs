@@ -164,6 +164,16 @@ fn server_that_its_peers_cannot_reach_steps_aside_until_it_is_repaired() {
 }
 
 #[test]
+fn server_whose_disk_hangs_gives_way_to_one_with_broken_links() {
+    let mut cluster = Cluster::new(3);
+    cluster.members[2].report.is_witness = true;
+    cluster.fail_api_probes(1, &[0]);
+    cluster.fail_api_probes(2, &[0]);
+    cluster.add_problem(1, Cause::SlowDisk, Impact::Failed);
+    assert_eq!(unfit(&cluster.settle()), [1]);
+}
+
+#[test]
 fn leader_that_has_only_its_old_connections_gives_way() {
     let mut cluster = Cluster::new(3);
     for follower in [1, 2] {
