@@ -19,6 +19,7 @@ use crate::raft::membership::change::add_learner;
 use crate::raft::membership::{change, discovery, query};
 use crate::raft::task::with_timeout;
 use crate::raft::wire::admin::{AdminRequest, decode_reply, encode_reply, to_peer};
+use crate::raft::wire::decode_membership;
 use crate::raft::wire::survey::encode_views;
 
 /// Sends a payload to the leader's `LeaderHandler` and returns the reply.
@@ -35,6 +36,26 @@ pub(crate) async fn execute_on_leader(
     request: &AdminRequest,
 ) -> Result<(), KvError> {
     send_to_leader(inner, request).await.map(drop)
+}
+
+/// Removes a voter. A leader that removes itself can lose its leadership before it has replied, so
+/// the membership decides if there is no reply.
+pub(crate) async fn remove_voter(inner: &Arc<Inner>, id: MemberId) -> Result<(), KvError> {
+    let result = execute_on_leader(inner, &AdminRequest::RemoveVoter(id)).await;
+    if result != Err(KvError::LeaderChanged) {
+        return result;
+    }
+    let deadline = inner.deadline();
+    let is_removed = async {
+        let index = inner.fetch_read_index(deadline).await?;
+        inner.wait_applied(index, deadline).await?;
+        let applied = decode_membership(&inner.engine.applied()).unwrap_or_default();
+        Ok::<_, KvError>(change::excludes(&applied, id))
+    };
+    match is_removed.await {
+        Ok(true) => Ok(()),
+        Ok(false) | Err(_) => result,
+    }
 }
 
 async fn send_to_leader(inner: &Arc<Inner>, request: &AdminRequest) -> Result<Bytes, KvError> {

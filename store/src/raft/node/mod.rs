@@ -199,9 +199,7 @@ impl RaftNode {
     /// Removes a voter from the cluster.
     pub fn remove_voter(&self, id: MemberId) -> BoxFuture<'static, Result<(), KvError>> {
         let inner = self.inner.clone();
-        Box::pin(
-            async move { admin::execute_on_leader(&inner, &AdminRequest::RemoveVoter(id)).await },
-        )
+        Box::pin(async move { admin::remove_voter(&inner, id).await })
     }
 
     /// Promotes a learner to voter. With `require_caught_up`, fails unless the learner has nearly

@@ -560,6 +560,24 @@ async fn joiner_at_address_of_sole_initial_member_does_not_remove_itself() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn removal_succeeds_although_its_reply_is_lost() {
+    let mut cluster = SimCluster::new(5, 23);
+    cluster.start_all().await;
+    let leader = cluster.wait_for_leader().await;
+    cluster.converge().await;
+    let [caller, removed] = [1, 2].map(|n| (leader + n) % 5);
+    let id = cluster.hosts[removed].id;
+    cluster.partition_one_way(leader, caller);
+    let removal = tokio::spawn(cluster.node(caller).remove_voter(id));
+    let is_removed = || cluster.status(leader).members.iter().all(|m| m.id != id);
+    super::sim_cluster::wait_for("the removal", 5, is_removed).await;
+    // The network decides a reply's fate after its delay.
+    sleep_ms(100).await;
+    cluster.heal();
+    assert_eq!(removal.await.unwrap(), Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn removed_member_id_is_rejected_but_its_address_is_reusable() {
     let mut cluster = SimCluster::new(3, 21);
     cluster.start_all().await;
