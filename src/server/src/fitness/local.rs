@@ -168,12 +168,7 @@ impl Collector<'_> {
         let backup = self.backups.iter().filter_map(|backups| backups.problem());
         let reported = backup.chain(crate::telemetry::problems());
         let mut problems: Vec<_> = reported.map(problem::reported).collect();
-        if self.memory.is_exhausted() {
-            let problem = Problem::new(
-                Cause::Memory,
-                "has used its memory budget, and rejects creates",
-                "delete objects, or raise --memory or the cgroup limit",
-            );
+        if let Some(problem) = self.memory.shortage() {
             problems.push(affecting(problem, Impact::Degraded, MEMORY_DELAY));
         } else if let Some(server) = server {
             problems.extend(server.api.object_memory_problem().map(problem::reported));

@@ -76,9 +76,15 @@ impl Budget {
         remaining.find(|bytes| *bytes > 0).map_or(self, Self)
     }
 
-    /// Returns whether the others can hold clearly more. Equal machines can differ a little.
-    pub(super) const fn is_smaller_than(self, cluster: Self) -> bool {
-        self.0 < cluster.0 / 16 * 15
+    /// Returns whether this server must leave its clients to those that can hold more. Equal machines
+    /// differ a little, which matters only once a resource that the controllers need does not fit.
+    pub(super) const fn is_too_small(
+        self,
+        cluster: Self,
+        is_scarce: bool,
+        lacks_required_cache: bool,
+    ) -> bool {
+        (is_scarce && self.0 < cluster.0 / 16 * 15) || (lacks_required_cache && self.0 < cluster.0)
     }
 
     /// Returns the limits for objects while the process uses this much memory, `by_controllers` of it
@@ -144,6 +150,17 @@ mod tests {
         );
         assert_eq!([cluster(&[200, 0]), cluster(&[0, 0])], [200, 800]);
         assert_eq!(cluster(&[800, 400, 200, 200]), 400);
+    }
+
+    #[test]
+    fn slightly_smaller_server_steps_aside_only_without_a_required_cache() {
+        let is_too_small = |own, lacks| Budget(own).is_too_small(Budget(800), true, lacks);
+        assert_eq!(
+            [700, 790].map(|own| is_too_small(own, false)),
+            [true, false]
+        );
+        assert_eq!([790, 800].map(|own| is_too_small(own, true)), [true, false]);
+        assert!(!Budget(200).is_too_small(Budget(800), false, false));
     }
 
     #[test]

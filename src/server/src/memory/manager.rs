@@ -1,11 +1,11 @@
 //! Enforces a server's memory budget, and reports the usage of each consumer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki_agents::Caches;
 use kontiki_apiserver::ApiHandle;
+use kontiki_base::problem::{Cause, Problem};
 use kontiki_proto::memory::{Budget as ClientBudget, Limits};
 use kontiki_store::config::buffers::BufferSizes;
 use kontiki_store::server::StoreHandle;
@@ -48,12 +48,18 @@ pub fn standalone_client_memory() -> ClientBudget {
     ClientBudget::new(Limits::for_process(system::limit_bytes()))
 }
 
+#[derive(Clone, Copy)]
+enum Shortage {
+    Exhausted,
+    TooSmall,
+}
+
 /// The memory budget of this process, and the most recently measured usage.
 pub(crate) struct MemoryManager {
     budget: Budget,
     client_memory: ClientBudget,
     usage: watch::Sender<Vec<(&'static str, u64)>>,
-    is_exhausted: AtomicBool,
+    shortage: watch::Sender<Option<Shortage>>,
 }
 
 impl MemoryManager {
@@ -71,7 +77,7 @@ impl MemoryManager {
             budget,
             client_memory: ClientBudget::new(budget.client_limits(0)),
             usage: watch::Sender::default(),
-            is_exhausted: AtomicBool::new(false),
+            shortage: watch::Sender::default(),
         })
     }
 
@@ -79,9 +85,14 @@ impl MemoryManager {
         self.budget.0
     }
 
-    /// Returns whether the server rejects creates for lack of memory.
-    pub(crate) fn is_exhausted(&self) -> bool {
-        self.is_exhausted.load(Ordering::Relaxed)
+    /// Returns the problem of a server that rejects creates which another one may accept.
+    pub(crate) fn shortage(&self) -> Option<Problem> {
+        let description = match (*self.shortage.borrow())? {
+            Shortage::Exhausted => "has used its memory budget, and rejects creates",
+            Shortage::TooSmall => "has less memory than the other servers, and rejects creates",
+        };
+        let remedy = "delete objects, or raise --memory or the cgroup limit";
+        Some(Problem::new(Cause::Memory, description, remedy))
     }
 
     /// Returns the share of the clients of all ports.
@@ -192,12 +203,13 @@ impl MemoryManager {
                 }
             }
             previous_pressure = pressure;
-            // Such a server refuses writes that the others would take.
-            let is_too_small =
-                self.budget.is_smaller_than(cluster) && api.object_memory_problem().is_some();
-            caches.set_paused(is_too_small && api.lacks_required_cache());
-            let is_exhausted = pressure == Pressure::Critical || is_too_small;
-            self.is_exhausted.store(is_exhausted, Ordering::Relaxed);
+            let is_scarce = api.object_memory_problem().is_some();
+            let lacks_cache = api.lacks_required_cache();
+            let is_too_small = self.budget.is_too_small(cluster, is_scarce, lacks_cache);
+            caches.set_paused(is_too_small && lacks_cache);
+            let exhausted = (pressure == Pressure::Critical).then_some(Shortage::Exhausted);
+            let too_small = is_too_small.then_some(Shortage::TooSmall);
+            self.shortage.send_replace(exhausted.or(too_small));
             self.usage.send_replace(holders);
             sleep(CHECK_INTERVAL).await;
         }
