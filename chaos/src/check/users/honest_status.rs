@@ -125,7 +125,9 @@ impl<'a> Situation<'a> {
             );
             return Some((Defect::Omission, what));
         }
-        let unfounded: Vec<_> = (sample.problems.iter().chain(&sample.alerts))
+        let alerts = sample.alerts.iter();
+        let alerts = alerts.filter(|alert| !was_just_reported(self.history, sample, alert));
+        let unfounded: Vec<_> = (sample.problems.iter().chain(alerts))
             .filter(|problem| !self.explains(problem))
             .cloned()
             .collect();
@@ -142,6 +144,16 @@ impl<'a> Situation<'a> {
         self.repaired.iter().any(is_target)
             || (self.detectable.iter()).any(|fault| is_target(fault) && allows_cause(fault))
     }
+}
+
+/// Returns whether the gauge only repeats what its server reported up to [`GAUGE_LAG`] earlier.
+fn was_just_reported(history: &History, sample: &StatusSample, alert: &ReportedProblem) -> bool {
+    let period = sample.at.saturating_sub(GAUGE_LAG)..sample.at;
+    let samples = history.statuses.iter();
+    samples
+        .filter(|earlier| earlier.member == sample.member && period.contains(&earlier.at))
+        .flat_map(|earlier| &earlier.problems)
+        .any(|problem| problem.machine == alert.machine && problem.cause == alert.cause)
 }
 
 /// Checks that every healthy server answered while `fault` was detectable, and that an alert
@@ -382,6 +394,22 @@ mod tests {
         };
         assert_eq!(violation(5), "");
         assert!(violation(8).contains("before any fault"));
+    }
+
+    #[test]
+    fn gauge_may_lag_behind_a_report_from_before_the_detection_timeout() {
+        let violation = |stale_second: Nanos| {
+            let mut history =
+                blocked_port(&[(30..34, "a", "clock"), (30..60, "a", "api-unreachable")]);
+            let stale = history.statuses[3 * 33].alerts.clone();
+            let samples = history.statuses.iter_mut();
+            for sample in samples.filter(|sample| sample.at == stale_second * SECOND) {
+                sample.alerts.clone_from(&stale);
+            }
+            first_violation(&history)
+        };
+        assert_eq!(violation(37), "");
+        assert!(violation(39).contains("wrongly says"));
     }
 
     #[test]
