@@ -20,7 +20,7 @@ use kontiki_base::net::{NetError, PeerRpc};
 use kontiki_proto::store::HandOver;
 
 use super::survey::{self, Assume};
-use super::transfer::{self, can_lead};
+use super::transfer::{self, can_lead, is_witness};
 use crate::raft::inner::Inner;
 use crate::raft::task::with_timeout;
 use crate::raft::types::is_quorum;
@@ -57,6 +57,9 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         // Mutant M106: a leader whose peer port is blocked keeps leading.
         if mutant!("M106", is_unreachable, false) && inner.now() >= next_survey {
             let successor = find_reachable_member(&inner).await;
+            // A witness that can call this member would hand leadership straight back.
+            let successor =
+                successor.filter(|id| !is_witness(&inner, *id) || is_cut_off(&id.get()));
             next_survey = inner.now().plus(SURVEY_INTERVAL);
             if let Some(successor) = successor {
                 tracing::warn!(
@@ -82,7 +85,7 @@ async fn find_reachable_member(inner: &Inner) -> Option<MemberId> {
                 && !survey::commits_sooner(membership, &own, view, inner.timings.election.0)
         });
         let ids = reachable.map(|(id, _)| MemberId::new(*id));
-        ids.max_by_key(|id| can_lead(inner, *id))
+        ids.max_by_key(|id| (can_lead(inner, *id), !is_witness(inner, *id)))
     };
     let is_enough = |views: &Views| best(views).is_some_and(|id| can_lead(inner, id));
     best(&survey::other_views(inner, false, is_enough).await)
