@@ -230,6 +230,8 @@ catalogue! {
     "M150" "store/src/raft/leadership/nomination.rs" "a nominee keeps leading a quorum that cannot commit", "a disk that hangs" => "liveness-progress";
     "M151" "store/src/raft/leadership/campaign.rs" "a member interrupts the election of a candidate that it has refused", "a successor with a slow disk" => "liveness-needless-election";
     "M152" "src/server/src/fitness/judge.rs" "a leader blames itself for its broken link to the only other server", "two servers and a witness" => "liveness-needless-move";
+    "M153" "store/src/raft/leadership/reachability.rs" "a leader that few members can call takes turns with the witness", "controllers run only on the leader" => "liveness-clients" | "liveness-needless-election" | "liveness-progress";
+    "M154" "store/src/raft/leadership/reachability.rs" "a leader that few members can call hands over to one whose disk hangs", "a disk that hangs" => "liveness-clients" | "liveness-needless-election" | "liveness-progress";
 }
 
 #[cfg(test)]

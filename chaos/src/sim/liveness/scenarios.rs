@@ -69,6 +69,8 @@ scenarios! {
     3 ServersAndWitness: server_that_gets_no_entries_gives_way_to_a_leader_that_fails_probes,
     3 Stores: old_leader_does_not_outrun_its_slow_successor,
     3 ServersAndWitness: leader_keeps_its_clients_while_a_broken_link_changes,
+    5 ServersAndWitness: only_possible_server_does_not_take_turns_with_the_witness,
+    5 ServersAndWitness: slow_leader_that_only_the_witness_can_call_gives_way,
 }
 
 fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
@@ -535,4 +537,27 @@ async fn leader_keeps_its_clients_while_a_broken_link_changes(testbed: &mut Test
     let moved = time_with(testbed, 12, |it| it.routing.holder != Some(leader)).await;
     let what = format!("the leader has lost the floating address for {moved:?}");
     ensure(moved.is_zero(), "liveness-needless-move", what)
+}
+
+async fn only_possible_server_does_not_take_turns_with_the_witness(
+    testbed: &mut Testbed,
+) -> Checked {
+    let leader = testbed.leader.0;
+    let [a, b, hung] = [0, 1, 2].map(|n| (leader + n) % 4 + 1);
+    let mut conditions = Conditions::healthy(5);
+    conditions.machines[hung].fsync = None;
+    conditions.set_link(a, b, LinkFault::Blocked);
+    let blocked = [a, b, hung].map(|from| ((from, leader), LinkFault::Blocked));
+    conditions.links.extend(blocked);
+    settle(testbed, conditions, false).await.map(drop)
+}
+
+async fn slow_leader_that_only_the_witness_can_call_gives_way(testbed: &mut Testbed) -> Checked {
+    let leader = testbed.leader.0;
+    let mut conditions = star(with_slow_disks(5, &[leader], 2_000), 0, LinkFault::Blocked);
+    conditions.links.retain(|(from, _), _| *from != leader);
+    hold(testbed, conditions, Duration::from_secs(20)).await;
+    let without_witness = time_with(testbed, 20, |it| it.leader.0 != 0).await;
+    let what = format!("a member that few can call has led for {without_witness:?}");
+    ensure(without_witness.is_zero(), "liveness-clients", what)
 }

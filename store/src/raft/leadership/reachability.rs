@@ -24,7 +24,7 @@ use super::transfer::{self, can_lead, is_witness};
 use crate::raft::inner::Inner;
 use crate::raft::task::with_timeout;
 use crate::raft::types::is_quorum;
-use crate::raft::wire::survey::Views;
+use crate::raft::wire::survey::{View, Views};
 
 /// The pause between two rounds of checks, in heartbeat intervals.
 const PAUSE_HEARTBEATS: u32 = 5;
@@ -56,10 +56,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         let is_unreachable = cut_off * 2 > membership.voter_ids().count();
         // Mutant M106: a leader whose peer port is blocked keeps leading.
         if mutant!("M106", is_unreachable, false) && inner.now() >= next_survey {
-            let successor = find_reachable_member(&inner).await;
-            // A witness that can call this member would hand leadership straight back.
-            let successor =
-                successor.filter(|id| !is_witness(&inner, *id) || is_cut_off(&id.get()));
+            let successor = find_reachable_member(&inner, is_cut_off).await;
             next_survey = inner.now().plus(SURVEY_INTERVAL);
             if let Some(successor) = successor {
                 tracing::warn!(
@@ -71,18 +68,34 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     }
 }
 
-/// Returns a voter that has working links in both directions to a quorum whose disks are not much
-/// slower than those of this member's quorum.
-async fn find_reachable_member(inner: &Inner) -> Option<MemberId> {
+/// Returns a voter with a working disk, and with working links in both directions to a quorum whose
+/// disks are not much slower than those of this member's quorum. It is no witness that would hand
+/// leadership straight back.
+async fn find_reachable_member(
+    inner: &Inner,
+    is_cut_off: impl Fn(&u64) -> bool,
+) -> Option<MemberId> {
     let stored = inner.current_membership();
     let membership = stored.membership();
     let own = survey::own_view(inner).await;
+    let margin = inner.timings.election.0;
+    let hands_back = |id: u64, view: &View| {
+        is_witness(inner, MemberId::new(id))
+            && !is_cut_off(&id)
+            && !survey::is_much_worse(membership, (inner.id.get(), &own), (id, view), margin)
+    };
     let best = |views: &Views| {
         let reachable = views.iter().filter(|(id, view)| {
+            // Mutant M153: a leader that few members can call takes turns with the witness.
+            let stays = mutant!("M153", !hands_back(**id, view), true);
             let reaches = |voter| views.get(&voter).is_some_and(|it| it.contains_key(*id));
-            is_quorum(membership, reaches)
+            let has_working_disk = survey::ack_latency(view, **id, Assume::Worst).is_some();
+            // Mutant M154: a leader that few members can call hands over to one whose disk hangs.
+            mutant!("M154", has_working_disk, true)
+                && stays
+                && is_quorum(membership, reaches)
                 && survey::quorum_latency(membership, view, Assume::Best).is_some()
-                && !survey::commits_sooner(membership, &own, view, inner.timings.election.0)
+                && !survey::commits_sooner(membership, &own, view, margin)
         });
         let ids = reachable.map(|(id, _)| MemberId::new(*id));
         ids.max_by_key(|id| (can_lead(inner, *id), !is_witness(inner, *id)))

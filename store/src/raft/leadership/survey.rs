@@ -270,6 +270,23 @@ pub(super) fn commits_sooner(
         .is_some_and(|better| worse.is_none_or(|worse| better * 2 + margin < worse))
 }
 
+/// Returns whether `successor` would commit or apply much later than `leader`, or not at all. Each
+/// comes with its view.
+pub(super) fn is_much_worse(
+    membership: &Membership,
+    successor: (u64, &View),
+    leader: (u64, &View),
+    margin: Duration,
+) -> bool {
+    let latency = write_latency(membership, successor.0, successor.1, Assume::Best);
+    let leader_latency = write_latency(membership, leader.0, leader.1, Assume::Worst);
+    // Faster members would win the election while such a successor saves its vote.
+    let has_slow_disk = latency
+        .zip(leader_latency)
+        .is_some_and(|(its, leaders)| leaders * 2 + margin < its);
+    has_slow_disk || commits_sooner(membership, leader.1, successor.1, margin)
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

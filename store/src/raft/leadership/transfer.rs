@@ -88,12 +88,12 @@ async fn is_much_worse(inner: &Inner, member: MemberId) -> bool {
         return false;
     }
     let own = survey::own_view(inner).await;
-    // Faster members would win the election while such a successor saves its vote.
-    let own_latency = survey::write_latency(membership, inner.id.get(), &own, Assume::Worst);
-    let has_slow_disk = latency
-        .zip(own_latency)
-        .is_some_and(|(its, own)| own * 2 + margin < its);
-    has_slow_disk || survey::commits_sooner(membership, &own, view, margin)
+    survey::is_much_worse(
+        membership,
+        (member.get(), view),
+        (inner.id.get(), &own),
+        margin,
+    )
 }
 
 /// Transfers leadership to `to` and waits until another member is the leader.
