@@ -232,6 +232,7 @@ catalogue! {
     "M152" "src/server/src/fitness/judge.rs" "a leader blames itself for its broken link to the only other server", "two servers and a witness" => "liveness-needless-move";
     "M153" "store/src/raft/leadership/reachability.rs" "a leader that few members can call takes turns with the witness", "controllers run only on the leader" => "liveness-clients" | "liveness-needless-election" | "liveness-progress";
     "M154" "store/src/raft/leadership/reachability.rs" "a leader that few members can call hands over to one whose disk hangs", "a disk that hangs" => "liveness-clients" | "liveness-needless-election" | "liveness-progress";
+    "M155" "store/src/raft/leadership/transfer.rs" "a witness takes turns with a server whose quorum needs a lossy link", "controllers run only on the leader" => "liveness-needless-election";
 }
 
 #[cfg(test)]

@@ -71,6 +71,7 @@ scenarios! {
     3 ServersAndWitness: leader_keeps_its_clients_while_a_broken_link_changes,
     5 ServersAndWitness: only_possible_server_does_not_take_turns_with_the_witness,
     5 ServersAndWitness: slow_leader_that_only_the_witness_can_call_gives_way,
+    5 ServersAndWitness: witness_does_not_hand_over_to_a_server_that_needs_a_lossy_link,
 }
 
 fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
@@ -560,4 +561,19 @@ async fn slow_leader_that_only_the_witness_can_call_gives_way(testbed: &mut Test
     let without_witness = time_with(testbed, 20, |it| it.leader.0 != 0).await;
     let what = format!("a member that few can call has led for {without_witness:?}");
     ensure(without_witness.is_zero(), "liveness-clients", what)
+}
+
+async fn witness_does_not_hand_over_to_a_server_that_needs_a_lossy_link(
+    testbed: &mut Testbed,
+) -> Checked {
+    let leader = testbed.leader.0;
+    let mut conditions = star(Conditions::healthy(5), 0, LinkFault::Cut);
+    conditions.set_link(leader, leader % 4 + 1, LinkFault::HeavyLoss);
+    testbed.apply(conditions).await;
+    wait_until(testbed, |it| it.leader.0 == 0).await?;
+    let term = testbed.leader.1;
+    wait(testbed, Duration::from_secs(90)).await;
+    let elections = testbed.leader.1 - term;
+    let what = format!("there were {elections} elections in 90 s");
+    ensure(elections == 0, "liveness-needless-election", what)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::OptionFuture;
+use futures::future::{OptionFuture, join_all};
 use kontiki_base::ids::{LogIndex, MemberId};
 use kontiki_base::kv::KvError;
 use kontiki_base::mutant;
@@ -16,6 +16,11 @@ use crate::raft::inner::Inner;
 use crate::raft::membership::query;
 use crate::raft::task::with_timeout;
 use crate::raft::types;
+use crate::raft::wire::survey::View;
+
+/// A witness keeps trying to hand over, and one probe can cross a lossy link by luck. It therefore
+/// judges a successor by the worst of this many views.
+const WITNESS_VIEWS: usize = 6;
 
 /// Transfers leadership to `to` at a client's request, unless that would stop or stall writes.
 pub(crate) async fn transfer_on_request(inner: &Inner, to: MemberId) -> Result<(), KvError> {
@@ -79,14 +84,20 @@ async fn is_much_worse(inner: &Inner, member: MemberId) -> bool {
     let stored = inner.current_membership();
     let membership = stored.membership();
     let margin = inner.timings.election.0;
-    let views = survey::request_views(inner, member.get(), Vec::new()).await;
-    let Some(view) = views.get(&member.get()) else {
+    // Mutant M155: a witness takes turns with a server whose quorum needs a lossy link.
+    let count = match mutant!("M155", is_witness(inner, inner.id), false) {
+        true => WITNESS_VIEWS,
+        false => 1,
+    };
+    let requests = (0..count).map(|_| survey::request_views(inner, member.get(), Vec::new()));
+    let answers = join_all(requests).await;
+    let latency = |view: &&View| {
+        survey::write_latency(membership, member.get(), view, Assume::Best).unwrap_or(Duration::MAX)
+    };
+    let views = answers.iter().filter_map(|views| views.get(&member.get()));
+    let Some(view) = views.max_by_key(latency).filter(|it| latency(it) > margin) else {
         return false;
     };
-    let latency = survey::write_latency(membership, member.get(), view, Assume::Best);
-    if latency.is_some_and(|latency| latency <= margin) {
-        return false;
-    }
     let own = survey::own_view(inner).await;
     survey::is_much_worse(
         membership,
