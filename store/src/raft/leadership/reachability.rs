@@ -69,7 +69,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
 }
 
 /// Returns a voter with a working disk, and with working links in both directions to a quorum whose
-/// disks are not much slower than those of this member's quorum. It is no witness that would hand
+/// disks are not much slower than those of this member's quorum. Skips a witness that would hand
 /// leadership straight back.
 async fn find_reachable_member(
     inner: &Inner,
