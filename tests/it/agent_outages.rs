@@ -147,14 +147,22 @@ fn no_dns_query_fails_while_the_agent_stalls_or_restarts() {
     });
 
     // A response lets a resolver go on to the next name of its search path.
-    let _agent = Stopped::new(agent_pid(&cluster, 0).to_string());
-    std::fs::remove_file(cluster.0.file("node-1/names.json")).unwrap();
-    let netns = netns_of_first_node(&cluster);
-    let client = std::thread::spawn(move || {
-        setns(netns, CloneFlags::CLONE_NEWNET)?;
-        resolve()
-    });
-    let error = client.join().unwrap().unwrap_err();
+    let file = cluster.0.file("node-1/names.json");
+    let error = until_ok(
+        "the standby has dropped the Services that it loaded",
+        || {
+            let _agent = Stopped::new(agent_pid(&cluster, 0).to_string());
+            if file.exists() {
+                std::fs::remove_file(&file).unwrap();
+            }
+            let netns = netns_of_first_node(&cluster);
+            let client = std::thread::spawn(move || {
+                setns(netns, CloneFlags::CLONE_NEWNET)?;
+                resolve()
+            });
+            client.join().unwrap().err().ok_or("it has an answer")
+        },
+    );
     assert_eq!(error.to_string(), "response code 2");
 }
 

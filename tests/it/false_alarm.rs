@@ -1,5 +1,7 @@
 //! Tests with real containers that a node whose agent only stalls comes to no harm.
 
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
 use std::process::Command;
 
 use kontiki_wait::blocking::eventually;
@@ -41,6 +43,12 @@ impl Stopped {
     pub(crate) fn new(pid: String) -> Self {
         let status = Command::new("kill").args(["-STOP", &pid]).status();
         assert!(status.is_ok_and(|status| status.success()));
+        // The other threads run on until one of them has taken the signal.
+        let process = procfs::process::Process::new(pid.parse().unwrap()).unwrap();
+        eventually("all threads have stopped", || {
+            let mut threads = process.tasks().unwrap().flatten();
+            threads.all(|thread| thread.stat().is_ok_and(|stat| stat.state == 'T'))
+        });
         Self(pid)
     }
 }
