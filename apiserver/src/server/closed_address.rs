@@ -40,10 +40,12 @@ impl ClosedAddress {
         env.sleep(CLOSED_ADDRESS_DRAIN_TIME).await;
     }
 
+    pub(super) fn is(&self, local: Option<SocketAddr>) -> bool {
+        is_same(*self.0.borrow(), local)
+    }
+
     async fn wait_for(mut self, local: Option<SocketAddr>) {
-        let local = local.map(|local| local.ip().to_canonical());
-        let is_local = |address: &Option<IpAddr>| address.is_some() && *address == local;
-        if self.0.wait_for(is_local).await.is_err() {
+        if self.0.wait_for(|it| is_same(*it, local)).await.is_err() {
             std::future::pending().await
         }
     }
@@ -69,6 +71,10 @@ impl ClosedAddress {
         }
         std::future::pending().await
     }
+}
+
+fn is_same(closed: Option<IpAddr>, local: Option<SocketAddr>) -> bool {
+    closed.is_some() && closed == local.map(|local| local.ip().to_canonical())
 }
 
 /// Returns a classic BPF program that drops the SYNs to `address`.

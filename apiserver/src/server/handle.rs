@@ -202,6 +202,13 @@ impl ApiHandle {
             .send_modify(|state| state.no_quorum_reason = reason);
     }
 
+    /// Ends each HTTP/1.1 connection with its next response, so that its client moves to another
+    /// server before the shutdown.
+    pub fn announce_shutdown(&self) {
+        self.listener_state
+            .send_modify(|state| state.is_stopping = true);
+    }
+
     /// Sets the server's share of the process's memory, and frees what exceeds it. Call this
     /// periodically.
     pub fn set_memory_allowance(&self, allowance: MemoryAllowance) {
@@ -354,6 +361,7 @@ impl ApiServer {
         let (state, state_receiver) = watch::channel(ListenerState {
             tls: config.security.serving_tls(&config.tls)?,
             no_quorum_reason: None,
+            is_stopping: false,
             revoked_keys: config.security.revoked_keys.clone(),
         });
         if let Some(node_client) = &mut config.node_client {

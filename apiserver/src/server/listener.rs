@@ -57,6 +57,8 @@ pub(super) struct ListenerState {
     /// Set while the store has had no leader for longer than an election takes. Explains why.
     pub(super) no_quorum_reason: Option<String>,
     pub(super) revoked_keys: RevokedKeys,
+    /// See `ApiHandle::announce_shutdown`.
+    pub(super) is_stopping: bool,
 }
 
 /// Limits and counts the open connections. Clones share the count.
@@ -255,6 +257,7 @@ async fn serve_connection(
     let stream = InspectReader::new(stream, move |_| {
         let _owned = &connection;
     });
+    let closed = closed_address.clone();
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         if request.headers().contains_key(http::header::UPGRADE) {
             request.extensions_mut().insert(for_upgrades.clone());
@@ -262,9 +265,16 @@ async fn serve_connection(
         let chain = chain.clone();
         let peer = peer.clone();
         let state = state.clone();
+        let closed = (request.version() == http::Version::HTTP_11).then(|| closed.clone());
         async move {
             let response = chain.serve(peer, request.map(Body::new)).await;
-            Ok::<_, std::convert::Infallible>(explain_no_quorum(response, &state))
+            let mut response = explain_no_quorum(response, &state);
+            // HTTP/1.1 has no GOAWAY: a request can cross the closing of an idle connection.
+            if closed.is_some_and(|closed| state.borrow().is_stopping || closed.is(local)) {
+                let connection = response.headers_mut().entry(http::header::CONNECTION);
+                connection.or_insert(http::HeaderValue::from_static("close"));
+            }
+            Ok::<_, std::convert::Infallible>(response)
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());

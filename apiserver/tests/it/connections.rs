@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::{Method, Request};
+use hyper::client::conn::http1;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kontiki_apiserver::ApiConfig;
@@ -334,6 +335,25 @@ async fn secret_token_outlives_the_rotation_of_signing_keys() {
             .0,
         200
     );
+}
+
+#[tokio::test]
+async fn http1_client_is_told_to_close_before_a_shutdown() {
+    let (server, _clock) = start_with_clock().await;
+    let connection_header = async || {
+        let tcp = tokio::net::TcpStream::connect(server.addr()).await.unwrap();
+        let connector = server.tls_connector(b"http/1.1", None);
+        let tls = connector.connect("localhost".try_into().unwrap(), tcp);
+        let stream = TokioIo::new(tls.await.unwrap());
+        let (mut sender, connection) = http1::handshake(stream).await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::get("/livez").body(Body::empty()).unwrap();
+        let response = sender.send_request(request).await.unwrap();
+        response.headers().get(http::header::CONNECTION).cloned()
+    };
+    assert_eq!(connection_header().await, None);
+    server.handle.announce_shutdown();
+    assert_eq!(connection_header().await.unwrap(), "close");
 }
 
 #[tokio::test]

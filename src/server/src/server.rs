@@ -298,6 +298,7 @@ async fn serve(
     // Transfer leadership first, so that the next leader starts while this member is still
     // finishing its work.
     store.transfer_leadership().await;
+    api.announce_shutdown();
     lifecycle.drain().await;
     let _ = stop.send(true);
     if !controllers.is_finished() {
