@@ -72,6 +72,8 @@ scenarios! {
     5 ServersAndWitness: only_possible_server_does_not_take_turns_with_the_witness,
     5 ServersAndWitness: slow_leader_that_only_the_witness_can_call_gives_way,
     5 ServersAndWitness: witness_does_not_hand_over_to_a_server_that_needs_a_lossy_link,
+    5 ServersAndWitness: holder_that_cannot_write_gives_way_to_a_server_that_misses_the_webhook,
+    5 Stores: fast_members_do_not_outrun_a_slow_successor,
 }
 
 fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
@@ -576,4 +578,36 @@ async fn witness_does_not_hand_over_to_a_server_that_needs_a_lossy_link(
     let elections = testbed.leader.1 - term;
     let what = format!("there were {elections} elections in 90 s");
     ensure(elections == 0, "liveness-needless-election", what)
+}
+
+async fn holder_that_cannot_write_gives_way_to_a_server_that_misses_the_webhook(
+    testbed: &mut Testbed,
+) -> Checked {
+    let holder = testbed.routing.holder.unwrap_or_default();
+    let mut conditions = with_slow_disks(5, &[holder], 1_000);
+    settle(testbed, conditions.clone(), true).await?;
+    let leader = testbed.leader.0;
+    let others = Vec::from_iter((1..5).filter(|server| ![holder, leader].contains(server)));
+    // One server stays fit, but has no links to a majority.
+    conditions.set_link(others[0], 0, LinkFault::Cut);
+    conditions.set_link(others[0], holder, LinkFault::Cut);
+    conditions.machines[others[1]].process = Process::PoweredOff;
+    conditions.machines[leader].misses_webhook = true;
+    settle(testbed, conditions.clone(), false).await?;
+    wait_until(testbed, |it| it.routing.holder == Some(holder)).await?;
+    let narrow = ((holder, leader), LinkFault::SmallPackets);
+    conditions.links.extend([narrow]);
+    settle(testbed, conditions, true).await.map(drop)
+}
+
+async fn fast_members_do_not_outrun_a_slow_successor(testbed: &mut Testbed) -> Checked {
+    let [leader, successor, slow, off, _] = roles(testbed);
+    let mut conditions = with_slow_disks(5, &[successor, slow], 2_000);
+    conditions.machines[off].process = Process::PoweredOff;
+    settle(testbed, conditions, true).await?;
+    move_leader(testbed, leader, successor);
+    wait_until(testbed, |it| it.leader.0 != leader).await?;
+    let winner = testbed.leader.0;
+    let what = format!("n{winner} has won instead of n{successor}");
+    ensure(winner == successor, "liveness-needless-election", what)
 }

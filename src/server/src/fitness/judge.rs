@@ -28,6 +28,8 @@ const TRANSFER_COOLDOWN: Backoff = Backoff::new(Duration::from_secs(10), Duratio
 pub struct Verdict {
     /// Why this server must leave clients to a fitter one, phrased to follow its name.
     pub(crate) unfit_reason: Option<Problem>,
+    /// Whether this server steps aside because no write through it can succeed.
+    pub(super) fails_all_writes: bool,
     /// Whether this server must not write: the others could not read its data, or it would store
     /// data unencrypted. Applies without a delay.
     pub(crate) has_wrong_keys: bool,
@@ -231,6 +233,9 @@ impl Judge {
                 verdict.unfit.insert(member.id);
             }
             if member.id == local {
+                // Mutant M156: a server that cannot write ranks with those that miss a webhook.
+                verdict.fails_all_writes =
+                    unfit_reason.is_some() && mutant!("M156", cannot_write(&counted), false);
                 verdict.unfit_reason = unfit_reason;
                 verdict.successors = successors(member, &counted, members);
                 let less_fit = members

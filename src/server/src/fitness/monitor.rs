@@ -305,11 +305,13 @@ impl Thread {
         let state = self.state.borrow();
         let mut problems = state.fitness.problems.iter();
         let (causes, _) = &*self.report_changed.borrow();
+        let verdict = self.verdict.borrow();
         Readiness {
             is_behind: causes.iter().any(|cause| *cause == Cause::Behind),
             is_serving: !state.fitness.api_url.is_empty() && !state.is_stopping,
             is_ready: problems.all(|problem| problem.cause != Cause::NotReady),
-            is_fit: self.verdict.borrow().unfit_reason.is_none(),
+            is_fit: verdict.unfit_reason.is_none(),
+            fails_all_writes: verdict.fails_all_writes,
             is_cut_off: self.reports.is_cut_off_from_leader(),
             slow_disk_delay: self.reports.slow_disk_delay(),
             closed_address: state.closed_address.clone(),

@@ -75,6 +75,8 @@ pub(crate) struct Readiness {
     /// Whether it passes its readiness checks right now. Those fail during every election.
     pub(crate) is_ready: bool,
     pub(crate) is_fit: bool,
+    /// Whether it takes no writes, although another server does.
+    pub(crate) fails_all_writes: bool,
     /// Whether other members have applied entries for seconds that it lacks.
     pub(crate) is_behind: bool,
     /// Whether other members follow a leader from which it hears nothing.
@@ -178,7 +180,8 @@ impl<'a> Holder<'a> {
         let is_cut_off = has_lasted(&mut self.cut_off_since, readiness.is_cut_off, CUT_OFF_DELAY);
         let is_behind = has_lasted(&mut self.behind_since, readiness.is_behind, Duration::ZERO);
         let may_be_electing = !is_behind && self.shared.lease.lock().holds();
-        if !readiness.is_serving || self.error.is_some() || is_cut_off {
+        let is_useless = !readiness.is_serving || readiness.fails_all_writes || is_cut_off;
+        if is_useless || self.error.is_some() {
             Candidacy::None
         } else if readiness.is_fit && (readiness.is_ready || may_be_electing) {
             Candidacy::Fit

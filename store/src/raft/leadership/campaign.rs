@@ -7,7 +7,8 @@
 //!
 //! An election needs two fsyncs in a row: the candidate's and the voters'. A member that knows of an
 //! election therefore measures the disks of the voters that it needs before it starts another one. On
-//! slow disks, a fixed timeout would interrupt every election before it ends.
+//! slow disks, a fixed timeout would interrupt every election before it ends. A successor that the
+//! leader has named gets the time for its own fsync in the same way.
 //!
 //! Votes are small, so they also cross a link that drops large packets. Unless the last leader has
 //! committed an entry, a member therefore tests its links first, and lets the others try if it could
@@ -31,6 +32,7 @@ use super::survey::{self, Assume};
 use super::transfer::is_witness;
 use crate::raft::inner::Inner;
 use crate::raft::lease::Holder;
+use crate::raft::task::with_timeout;
 use crate::raft::types::{self, StoredMembership, TypeConfig, Vote};
 
 /// Maximum random delay before a member campaigns, in heartbeat intervals.
@@ -45,6 +47,10 @@ const HOLD_BACK: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_s
 /// The most that an fsync counts for until it has completed. A disk that hangs must not make an
 /// election last for ever.
 const MAX_PENDING_FSYNC: Duration = Duration::from_secs(2);
+/// A successor that does not answer a probe in this time is not waited for.
+const SUCCESSOR_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest wait for the disk of a successor, whose last fsync may have stalled for minutes.
+const MAX_SUCCESSOR_WAIT: Duration = Duration::from_secs(8);
 
 type Result<T> = std::result::Result<T, Fatal<TypeConfig>>;
 
@@ -303,7 +309,12 @@ impl Campaigner {
             .nomination
             .hub(state.vote.leader_id.term + 1)
             .is_some();
-        let may_hold_back = starts_election && !is_nominee && self.must_survey(state);
+        let may_wait = starts_election && !is_nominee;
+        // Mutant M157: a member with a fast disk outruns the successor that the leader has named.
+        if may_wait && mutant!("M157", self.awaits_successor(state).await, false) {
+            return false;
+        }
+        let may_hold_back = may_wait && self.must_survey(state);
         if self.election.is_none() && !may_hold_back {
             return true;
         }
@@ -326,6 +337,30 @@ impl Campaigner {
             && !self.have_others_tried(state, slowest);
         // A member without a quorum can still be needed by a slow candidate.
         self.has_election_ended(quorum.unwrap_or(slowest)) && !holds_back
+    }
+
+    /// Returns whether the last leader has named another member, which may still be saving its vote.
+    async fn awaits_successor(&self, state: &RaftState) -> bool {
+        let inner = &self.inner;
+        let renewal = inner.lease.last_renewal(state.vote.leader_id.term);
+        let Some((Holder::Successor(id), named_at)) = renewal.map(|it| (it.holder, it.at)) else {
+            return false;
+        };
+        let successor = state.membership.membership().get_node(&id);
+        let is_recent = inner.now().since(named_at) < MAX_SUCCESSOR_WAIT;
+        let Some(successor) = successor.filter(|_| is_recent && id != inner.id.get()) else {
+            return false;
+        };
+        let probe = survey::probe(inner, id, successor.address());
+        let latency = with_timeout(&*inner.env, SUCCESSOR_PROBE_TIMEOUT, probe).await;
+        latency.flatten().is_some_and(|latency| {
+            let fsync = match latency.is_measured {
+                true => latency.at_least,
+                false => latency.at_least.min(MAX_PENDING_FSYNC),
+            };
+            // Its fsync can wait for an earlier one.
+            inner.now().since(named_at) < inner.timings.election.0 + fsync * 2
+        })
     }
 
     fn have_others_tried(&mut self, state: &RaftState, fsync: Duration) -> bool {
