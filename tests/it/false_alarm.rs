@@ -43,13 +43,14 @@ impl Stopped {
     pub(crate) fn new(pid: String) -> Self {
         let status = Command::new("kill").args(["-STOP", &pid]).status();
         assert!(status.is_ok_and(|status| status.success()));
+        let stopped = Self(pid);
         // The other threads run on until one of them has taken the signal.
-        let process = procfs::process::Process::new(pid.parse().unwrap()).unwrap();
+        let process = procfs::process::Process::new(stopped.0.parse().unwrap()).unwrap();
         eventually("all threads have stopped", || {
             let mut threads = process.tasks().unwrap().flatten();
             threads.all(|thread| thread.stat().is_ok_and(|stat| stat.state == 'T'))
         });
-        Self(pid)
+        stopped
     }
 }
 
