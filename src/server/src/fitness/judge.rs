@@ -233,9 +233,11 @@ impl Judge {
                 verdict.unfit.insert(member.id);
             }
             if member.id == local {
+                verdict.has_wrong_keys = has_wrong_keys(member, members);
+                let fails_writes = verdict.has_wrong_keys || cannot_write(&counted);
                 // Mutant M156: a server that cannot write ranks with those that miss a webhook.
                 verdict.fails_all_writes =
-                    unfit_reason.is_some() && mutant!("M156", cannot_write(&counted), false);
+                    unfit_reason.is_some() && mutant!("M156", fails_writes, false);
                 verdict.unfit_reason = unfit_reason;
                 verdict.successors = successors(member, &counted, members);
                 let less_fit = members
@@ -245,7 +247,6 @@ impl Judge {
                 verdict.less_fit =
                     mutant!("M149", less_fit.map(|it| it.id).collect(), BTreeSet::new());
                 verdict.has_wrong_clock = deciding.iter().any(|p| p.cause == Cause::Clock);
-                verdict.has_wrong_keys = has_wrong_keys(member, members);
             }
         }
         self.existing.end_round();

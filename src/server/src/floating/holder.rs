@@ -26,6 +26,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 const FAILURE_DELAY: Duration = Duration::from_secs(10);
 /// Longer than the other members take to notice that a leader has crashed.
 const CUT_OFF_DELAY: Duration = Duration::from_secs(2);
+/// Longer than the report of a leader that has crashed can make the others look worse than it.
+const FAILING_WRITES_DELAY: Duration = Duration::from_secs(1);
 /// Time for the API server to close its connections while it can still reach their clients.
 const CLOSE_DELAY: Duration = CLOSED_ADDRESS_DRAIN_TIME.saturating_add(Duration::from_millis(50));
 
@@ -102,6 +104,7 @@ pub(crate) struct Holder<'a> {
     announcements: Schedule,
     cut_off_since: Option<MonoTime>,
     behind_since: Option<MonoTime>,
+    failing_writes_since: Option<MonoTime>,
 }
 
 impl<'a> Holder<'a> {
@@ -121,6 +124,7 @@ impl<'a> Holder<'a> {
             announcements: Schedule::default(),
             cut_off_since: None,
             behind_since: None,
+            failing_writes_since: None,
         }
     }
 
@@ -179,9 +183,16 @@ impl<'a> Holder<'a> {
         };
         let is_cut_off = has_lasted(&mut self.cut_off_since, readiness.is_cut_off, CUT_OFF_DELAY);
         let is_behind = has_lasted(&mut self.behind_since, readiness.is_behind, Duration::ZERO);
-        let may_be_electing = !is_behind && self.shared.lease.lock().holds();
-        let is_useless = !readiness.is_serving || readiness.fails_all_writes || is_cut_off;
-        if is_useless || self.error.is_some() {
+        let fails_writes = has_lasted(
+            &mut self.failing_writes_since,
+            readiness.fails_all_writes,
+            FAILING_WRITES_DELAY,
+        );
+        let lease = self.shared.lease.lock();
+        let may_be_electing = !is_behind && lease.holds();
+        // Even an unfit candidate is better than a server that takes no writes.
+        let gives_way = fails_writes && lease.has_other_candidate(now);
+        if !readiness.is_serving || self.error.is_some() || is_cut_off || gives_way {
             Candidacy::None
         } else if readiness.is_fit && (readiness.is_ready || may_be_electing) {
             Candidacy::Fit

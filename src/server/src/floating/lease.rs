@@ -133,6 +133,11 @@ impl Lease {
         Some(&reports.find(|report| report.holds)?.address)
     }
 
+    pub(super) fn has_other_candidate(&self, now: MonoTime) -> bool {
+        let mut reports = self.recent_reports(now);
+        reports.any(|(_, report)| report.candidacy() != Candidacy::None)
+    }
+
     fn recent_reports(&self, now: MonoTime) -> impl Iterator<Item = (MemberId, &AddressLease)> {
         let peers = self.peers.iter();
         let recent = peers.filter(move |(_, peer)| now.since(peer.received) <= MAX_REPORT_AGE);
