@@ -9,6 +9,8 @@ use super::conditions::{Conditions, LinkFault, Process};
 const RECOVERY_TIME: Duration = Duration::from_secs(15);
 /// The number of fsyncs that those elections and the first write may take in a row.
 const RECOVERY_FSYNCS: u32 = 25;
+/// A disk that hangs looks like a slow one for a while, so each after the first can cost an election.
+const HUNG_DISK_TIME: Duration = Duration::from_secs(5);
 
 /// A write through a follower can wait for four fsyncs, and times out after 7 s.
 const TIMEOUT_FSYNC: Duration = Duration::from_secs(2);
@@ -84,7 +86,10 @@ pub(super) fn slowest_fsync(conditions: &Conditions) -> Duration {
 
 /// Returns the time after which writes succeed, and the leader no longer changes.
 pub(super) fn recovery_time(conditions: &Conditions) -> Duration {
-    RECOVERY_TIME + slowest_fsync(conditions) * RECOVERY_FSYNCS
+    let machines = conditions.machines.iter();
+    let hung = machines.filter(|it| it.process == Process::Running && it.fsync.is_none());
+    let hung_disks: Duration = hung.skip(1).map(|_| HUNG_DISK_TIME).sum();
+    RECOVERY_TIME + slowest_fsync(conditions) * RECOVERY_FSYNCS + hung_disks
 }
 
 /// Returns the longest time without a write. Over a link that loses half of its packets, a member can
@@ -135,13 +140,18 @@ pub(super) fn fails_admission(conditions: &Conditions, server: usize) -> bool {
     conditions.needs_webhook && conditions.machines[server].misses_webhook
 }
 
-/// Returns whether the leader may need a lossy link, because every member with working links to a
-/// majority is a witness or misses the webhook.
-pub(super) fn may_need_lossy_link(conditions: &Conditions, witness: Option<usize>) -> bool {
+/// Returns whether `leader` may keep a quorum that needs a lossy link, because every member with
+/// working links to a majority is a witness, misses the webhook, or may lack the leader's entries.
+pub(super) fn may_need_lossy_link(
+    conditions: &Conditions,
+    witness: Option<usize>,
+    leader: usize,
+) -> bool {
     let mut servers = (0..conditions.machines.len()).filter(|n| witness != Some(*n));
     is_erratic(conditions)
         && servers.all(|server| {
             fails_admission(conditions, server)
+                || !link_may_work(conditions, leader, server)
                 || commit_time(conditions, server, |n| link_works(conditions, server, n)).is_none()
         })
 }

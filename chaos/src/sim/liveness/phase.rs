@@ -127,7 +127,8 @@ impl Phase {
             let what = format!("no write has succeeded for {gap:?}");
             return Err(("liveness-progress", what));
         }
-        let max_gap = match may_need_lossy_link(&self.conditions, testbed.witness()) {
+        let max_gap = match may_need_lossy_link(&self.conditions, testbed.witness(), self.leader.0)
+        {
             true => LOSSY_WRITE_GAP,
             false => SETTLED_WRITE_GAP,
         };

@@ -74,6 +74,7 @@ scenarios! {
     5 ServersAndWitness: witness_does_not_hand_over_to_a_server_that_needs_a_lossy_link,
     5 ServersAndWitness: holder_that_cannot_write_gives_way_to_a_server_that_misses_the_webhook,
     5 Stores: fast_members_do_not_outrun_a_slow_successor,
+    7 Stores: hub_asks_each_member_whose_disk_hangs_once,
 }
 
 fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
@@ -610,4 +611,27 @@ async fn fast_members_do_not_outrun_a_slow_successor(testbed: &mut Testbed) -> C
     let winner = testbed.leader.0;
     let what = format!("n{winner} has won instead of n{successor}");
     ensure(winner == successor, "liveness-needless-election", what)
+}
+
+async fn hub_asks_each_member_whose_disk_hangs_once(testbed: &mut Testbed) -> Checked {
+    // The hub chooses at random, so it can be lucky in one round.
+    for _ in 0..8 {
+        let [leader, hub, behind, also_behind, first, second, _] = roles(testbed);
+        let mut conditions = Conditions::healthy(7);
+        for member in [hub, behind, also_behind] {
+            conditions.set_link(leader, member, LinkFault::Cut);
+        }
+        hold(testbed, conditions.clone(), Duration::from_millis(600)).await;
+        conditions.machines[first].fsync = None;
+        conditions.machines[second].fsync = None;
+        hold(testbed, conditions.clone(), Duration::from_millis(400)).await;
+        power_off(&mut conditions, leader);
+        // No election begins until the members know that their disks hang.
+        let isolated = star(conditions.clone(), leader, LinkFault::Cut);
+        hold(testbed, isolated, Duration::from_secs(10)).await;
+        let outage = settle(testbed, star(conditions, hub, LinkFault::Cut), false).await?;
+        ensure_shorter(outage, 5_000)?;
+        settle(testbed, Conditions::healthy(7), true).await?;
+    }
+    Ok(())
 }

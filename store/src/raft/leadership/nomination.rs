@@ -5,6 +5,7 @@
 //! replicates its log to the hub, and transfers leadership to it. Relaying a message cannot affect
 //! Raft's safety.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -40,6 +41,8 @@ struct Nominee {
 pub(super) struct Nominator {
     /// The last nominee that has not refused.
     last: Option<Nominee>,
+    /// Those that have refused since the last one agreed. The others are asked first.
+    refused: BTreeSet<u64>,
 }
 
 impl Nominator {
@@ -52,7 +55,7 @@ impl Nominator {
     /// Returns a voter that a quorum would elect, given the `answers` that refused `request`, and the
     /// answers to its pre-vote. See [`pre_vote::ask`] for `linger`.
     pub(super) async fn pick(
-        &self,
+        &mut self,
         inner: &Inner,
         membership: &Membership,
         request: &VoteRequest<TypeConfig>,
@@ -64,13 +67,22 @@ impl Nominator {
                 answers.get(&id).is_some_and(|it| it.last_log_id <= log)
             })
         };
-        let nominees = Vec::from_iter(answers.iter().filter(|(_, answer)| {
+        let mut nominees = Vec::from_iter(answers.iter().filter(|(_, answer)| {
             answer.last_log_id > request.last_log_id && is_good_enough(answer.last_log_id)
         }));
         // A snapshot that is arriving already brings this member's log up to date.
         if nominees.is_empty() || inner.incoming_snapshot.try_lock().is_err() {
             return None;
         }
+        if nominees.iter().all(|(id, _)| self.refused.contains(id)) {
+            self.refused.clear();
+        }
+        // Mutant M158: the hub asks a member whose disk hangs again and again.
+        mutant!(
+            "M158",
+            nominees.retain(|(id, _)| !self.refused.contains(id)),
+            ()
+        );
         let term = request.vote.leader_id.term;
         // Mutant M147: two nominees split the votes of one term.
         let earlier = mutant!("M147", self.nominee(term, inner.now()), None);
@@ -104,11 +116,15 @@ impl Nominator {
                 nominee,
                 "no member with a recent log reaches a quorum; relaying the votes of one"
             );
+            self.refused.clear();
             return true;
         };
         tracing::debug!(nominee, %error, "the nomination has failed");
         // After a timeout, the nominee may still agree.
-        self.last = self.last.filter(|_| error == KvError::Timeout);
+        if error != KvError::Timeout {
+            self.last = None;
+            self.refused.insert(nominee);
+        }
         false
     }
 }
