@@ -236,6 +236,7 @@ catalogue! {
     "M156" "src/server/src/fitness/judge.rs" "a server that cannot write keeps the floating address if the others miss a webhook", "a healthy server without links to a majority" => "liveness-clients";
     "M157" "store/src/raft/leadership/campaign.rs" "a member with a fast disk outruns the successor that the leader has named", "a successor with a slow disk" => "liveness-needless-election" | "liveness-clients" | "liveness-progress";
     "M158" "store/src/raft/leadership/nomination.rs" "the hub asks a member whose disk hangs again and again", "a disk that hangs" => "liveness-progress";
+    "M159" "store/src/raft/leadership/campaign.rs" "two members campaign on pre-votes from before their surveys", "slow disks and a silent member" => "liveness-needless-election" | "liveness-progress";
 }
 
 #[cfg(test)]

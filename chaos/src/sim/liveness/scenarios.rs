@@ -75,6 +75,7 @@ scenarios! {
     5 ServersAndWitness: holder_that_cannot_write_gives_way_to_a_server_that_misses_the_webhook,
     5 Stores: fast_members_do_not_outrun_a_slow_successor,
     7 Stores: hub_asks_each_member_whose_disk_hangs_once,
+    3 Stores: slow_members_do_not_split_the_vote_after_a_failed_election,
 }
 
 fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
@@ -632,6 +633,28 @@ async fn hub_asks_each_member_whose_disk_hangs_once(testbed: &mut Testbed) -> Ch
         let outage = settle(testbed, star(conditions, hub, LinkFault::Cut), false).await?;
         ensure_shorter(outage, 5_000)?;
         settle(testbed, Conditions::healthy(7), true).await?;
+    }
+    Ok(())
+}
+
+async fn slow_members_do_not_split_the_vote_after_a_failed_election(
+    testbed: &mut Testbed,
+) -> Checked {
+    for election_ms in [2_000, 2_200, 2_400] {
+        let mut conditions = with_slow_disks(3, &[0, 1, 2], 1_000);
+        settle(testbed, conditions.clone(), true).await?;
+        let [leader, successor, _] = roles(testbed);
+        let term = testbed.leader.1;
+        // The other two learn of the election at the same time, so they wait equally long for its end.
+        move_leader(testbed, leader, successor);
+        wait_until(testbed, |it| it.latest_term > term).await?;
+        wait(testbed, Duration::from_millis(election_ms)).await;
+        power_off(&mut conditions, successor);
+        settle(testbed, conditions, false).await?;
+        let terms = testbed.leader.1 - term;
+        let what = format!("the failed election and the next have taken {terms} terms");
+        ensure(terms <= 2, "liveness-needless-election", what)?;
+        settle(testbed, Conditions::healthy(3), true).await?;
     }
     Ok(())
 }

@@ -182,9 +182,7 @@ impl Campaigner {
         if let Some(remaining) = inner.time_until(self.deadline(&state)) {
             return Ok(remaining);
         }
-        if let Some((action, answers)) = self.choose_action(&state).await
-            && self.is_time_for(&state, &action, &answers).await
-        {
+        if let Some(action) = self.decide(&state).await {
             self.act(&state, action).await?;
         }
         self.jitter = random_jitter(&inner);
@@ -253,6 +251,25 @@ impl Campaigner {
     /// first attempt loses no time with that.
     const fn must_survey(&self, state: &RaftState) -> bool {
         self.election.is_some() || state.terms_without_commit > 0
+    }
+
+    /// Returns what this member must do now.
+    async fn decide(&mut self, state: &RaftState) -> Option<Action> {
+        let (action, answers) = self.choose_action(state).await?;
+        let answered_at = self.inner.now();
+        if !self.is_time_for(state, &action, &answers).await {
+            return None;
+        }
+        // A survey can take seconds, and a rival that has begun meanwhile would split the vote.
+        let is_outdated = self.inner.now().since(answered_at) > self.inner.timings.heartbeat / 2
+            && matches!(action, Action::Campaign)
+            && pre_vote::is_won(state.membership.membership(), &answers);
+        // Mutant M159: two members campaign on pre-votes from before their surveys.
+        if mutant!("M159", is_outdated, false) {
+            let (action, _) = self.choose_action(state).await?;
+            return matches!(action, Action::Campaign).then_some(action);
+        }
+        Some(action)
     }
 
     /// Requests pre-votes, and returns what follows from the answers.
