@@ -26,7 +26,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 const FAILURE_DELAY: Duration = Duration::from_secs(10);
 /// Longer than the other members take to notice that a leader has crashed.
 const CUT_OFF_DELAY: Duration = Duration::from_secs(2);
-/// Longer than the report of a leader that has crashed can make the others look worse than it.
+/// The last report of a leader that has crashed makes its followers look unfit for less than this.
 const FAILING_WRITES_DELAY: Duration = Duration::from_secs(1);
 /// Time for the API server to close its connections while it can still reach their clients.
 const CLOSE_DELAY: Duration = CLOSED_ADDRESS_DRAIN_TIME.saturating_add(Duration::from_millis(50));
@@ -105,6 +105,8 @@ pub(crate) struct Holder<'a> {
     cut_off_since: Option<MonoTime>,
     behind_since: Option<MonoTime>,
     failing_writes_since: Option<MonoTime>,
+    /// Whether this server has left the address to another until it takes writes again.
+    gives_way: bool,
 }
 
 impl<'a> Holder<'a> {
@@ -125,6 +127,7 @@ impl<'a> Holder<'a> {
             cut_off_since: None,
             behind_since: None,
             failing_writes_since: None,
+            gives_way: false,
         }
     }
 
@@ -190,9 +193,10 @@ impl<'a> Holder<'a> {
         );
         let lease = self.shared.lease.lock();
         let may_be_electing = !is_behind && lease.holds();
-        // Even an unfit candidate is better than a server that takes no writes.
-        let gives_way = fails_writes && lease.has_other_candidate(now);
-        if !readiness.is_serving || self.error.is_some() || is_cut_off || gives_way {
+        // Even an unfit candidate is better than a server that takes no writes. This is not taken
+        // back, or the address would come and go with the other's failed claims.
+        self.gives_way = fails_writes && (self.gives_way || lease.has_other_candidate(now));
+        if !readiness.is_serving || self.error.is_some() || is_cut_off || self.gives_way {
             Candidacy::None
         } else if readiness.is_fit && (readiness.is_ready || may_be_electing) {
             Candidacy::Fit

@@ -5,7 +5,7 @@
 //! replicates its log to the hub, and transfers leadership to it. Relaying a message cannot affect
 //! Raft's safety.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +28,8 @@ use crate::raft::wire::admin::{AdminRequest, decode_reply};
 /// A nominee that has not campaigned within this time is replaced. It first waits for the last
 /// election to end, which takes four fsyncs.
 const NOMINEE_TIMEOUT: Duration = Duration::from_secs(20);
+/// A nominee that has refused gets another chance after this time, because the others may never win.
+const REFUSAL_MEMORY: Duration = Duration::from_secs(6);
 
 #[derive(Clone, Copy)]
 struct Nominee {
@@ -41,8 +43,8 @@ struct Nominee {
 pub(super) struct Nominator {
     /// The last nominee that has not refused.
     last: Option<Nominee>,
-    /// Those that have refused since the last one agreed. The others are asked first.
-    refused: BTreeSet<u64>,
+    /// The nominees that have recently refused, and when. The others are asked first.
+    refused: BTreeMap<u64, MonoTime>,
 }
 
 impl Nominator {
@@ -74,13 +76,15 @@ impl Nominator {
         if nominees.is_empty() || inner.incoming_snapshot.try_lock().is_err() {
             return None;
         }
-        if nominees.iter().all(|(id, _)| self.refused.contains(id)) {
+        self.refused
+            .retain(|_, at| inner.now().since(*at) < REFUSAL_MEMORY);
+        if nominees.iter().all(|(id, _)| self.refused.contains_key(id)) {
             self.refused.clear();
         }
         // Mutant M158: the hub asks a member whose disk hangs again and again.
         mutant!(
             "M158",
-            nominees.retain(|(id, _)| !self.refused.contains(id)),
+            nominees.retain(|(id, _)| !self.refused.contains_key(id)),
             ()
         );
         let term = request.vote.leader_id.term;
@@ -116,14 +120,13 @@ impl Nominator {
                 nominee,
                 "no member with a recent log reaches a quorum; relaying the votes of one"
             );
-            self.refused.clear();
             return true;
         };
         tracing::debug!(nominee, %error, "the nomination has failed");
         // After a timeout, the nominee may still agree.
         if error != KvError::Timeout {
             self.last = None;
-            self.refused.insert(nominee);
+            self.refused.insert(nominee, inner.now());
         }
         false
     }
