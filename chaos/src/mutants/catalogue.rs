@@ -234,9 +234,10 @@ catalogue! {
     "M154" "store/src/raft/leadership/reachability.rs" "a leader that few members can call hands over to one whose disk hangs", "a disk that hangs" => "liveness-clients" | "liveness-needless-election" | "liveness-progress";
     "M155" "store/src/raft/leadership/transfer.rs" "a witness takes turns with a server whose quorum needs a lossy link", "controllers run only on the leader" => "liveness-needless-election";
     "M156" "src/server/src/fitness/judge.rs" "a server that cannot write keeps the floating address if the others miss a webhook", "a healthy server without links to a majority" => "liveness-clients";
-    "M157" "store/src/raft/leadership/campaign.rs" "a member with a fast disk outruns the successor that the leader has named", "a successor with a slow disk" => "liveness-needless-election" | "liveness-clients" | "liveness-progress";
+    "M157" "store/src/raft/leadership/campaign.rs" "a member with a fast disk outruns the successor that the leader has named", "a successor with a slow disk" => "liveness-needless-election" | "liveness-clients";
     "M158" "store/src/raft/leadership/nomination.rs" "the hub asks a member whose disk hangs again and again", "a disk that hangs" => "liveness-progress";
     "M159" "store/src/raft/leadership/campaign.rs" "two members campaign on pre-votes from before their surveys", "slow disks and a silent member" => "liveness-needless-election" | "liveness-progress";
+    "M160" "store/src/raft/leadership/campaign.rs" "the members wait for a successor whose disk hangs", "a disk that hangs" => "liveness-progress";
 }
 
 #[cfg(test)]

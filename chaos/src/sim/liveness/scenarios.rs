@@ -76,6 +76,7 @@ scenarios! {
     5 Stores: fast_members_do_not_outrun_a_slow_successor,
     7 Stores: hub_asks_each_member_whose_disk_hangs_once,
     3 Stores: slow_members_do_not_split_the_vote_after_a_failed_election,
+    3 Stores: successor_whose_disk_hangs_is_not_waited_for,
 }
 
 fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
@@ -607,8 +608,9 @@ async fn fast_members_do_not_outrun_a_slow_successor(testbed: &mut Testbed) -> C
     let mut conditions = with_slow_disks(5, &[successor, slow], 2_000);
     conditions.machines[off].process = Process::PoweredOff;
     settle(testbed, conditions, true).await?;
+    let term = testbed.leader.1;
     move_leader(testbed, leader, successor);
-    wait_until(testbed, |it| it.leader.0 != leader).await?;
+    wait_until(testbed, |it| it.leader.1 > term).await?;
     let winner = testbed.leader.0;
     let what = format!("n{winner} has won instead of n{successor}");
     ensure(winner == successor, "liveness-needless-election", what)
@@ -657,4 +659,17 @@ async fn slow_members_do_not_split_the_vote_after_a_failed_election(
         settle(testbed, Conditions::healthy(3), true).await?;
     }
     Ok(())
+}
+
+async fn successor_whose_disk_hangs_is_not_waited_for(testbed: &mut Testbed) -> Checked {
+    let [leader, successor, _] = roles(testbed);
+    let term = testbed.leader.1;
+    // It has all entries so far, so the leader accepts it.
+    let mut conditions = Conditions::healthy(3);
+    conditions.machines[successor].fsync = None;
+    move_leader(testbed, leader, successor);
+    let outage = settle(testbed, conditions, false).await?;
+    let has_begun = testbed.leader.1 > term;
+    ensure(has_begun, "liveness-progress", "no transfer has begun")?;
+    ensure_shorter(outage, 2_500)
 }

@@ -8,7 +8,7 @@
 //! An election needs two fsyncs in a row: the candidate's and the voters'. A member that knows of an
 //! election therefore measures the disks of the voters that it needs before it starts another one. On
 //! slow disks, a fixed timeout would interrupt every election before it ends. A successor that the
-//! leader has named gets the time for its own fsync in the same way.
+//! leader has named gets the time that its fsyncs are known to take.
 //!
 //! Votes are small, so they also cross a link that drops large packets. Unless the last leader has
 //! committed an entry, a member therefore tests its links first, and lets the others try if it could
@@ -34,6 +34,7 @@ use crate::raft::inner::Inner;
 use crate::raft::lease::Holder;
 use crate::raft::task::with_timeout;
 use crate::raft::types::{self, StoredMembership, TypeConfig, Vote};
+use crate::raft::wire::survey::AckLatency;
 
 /// Maximum random delay before a member campaigns, in heartbeat intervals.
 const JITTER_HEARTBEATS: u32 = 2;
@@ -370,13 +371,11 @@ impl Campaigner {
         };
         let probe = survey::probe(inner, id, successor.address());
         let latency = with_timeout(&*inner.env, SUCCESSOR_PROBE_TIMEOUT, probe).await;
-        latency.flatten().is_some_and(|latency| {
-            let fsync = match latency.is_measured {
-                true => latency.at_least,
-                false => latency.at_least.min(MAX_PENDING_FSYNC),
-            };
+        // Mutant M160: the members wait for a successor whose disk hangs.
+        let is_working = |it: &AckLatency| mutant!("M160", it.is_measured, true);
+        latency.flatten().filter(is_working).is_some_and(|fsync| {
             // Its fsync can wait for an earlier one.
-            inner.now().since(named_at) < inner.timings.election.0 + fsync * 2
+            inner.now().since(named_at) < inner.timings.election.0 + fsync.at_least * 2
         })
     }
 
