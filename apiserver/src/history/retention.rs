@@ -13,11 +13,12 @@ use super::layout::{BatchIndex, Class, Collection, Horizon, name_hash};
 const SEGMENT_OVERHEAD_BYTES: u64 = 512;
 /// The most batches that one transaction deletes.
 const MAX_DROPPED_BATCHES: usize = 32;
-/// While the history is full, a namespace with more than this part of it loses its changes first.
-/// It also bounds the deletion that an undo can then restore.
+/// While the history is full, large namespaces that together have more than this part of it lose
+/// their changes first. It also bounds the deletion that an undo can then restore.
 const NAMESPACE_SHARE_DIVISOR: u64 = 2;
-/// The same for a collection in which the same objects change again and again.
-const LOOP_SHARE_DIVISOR: u64 = 8;
+/// A namespace or a collection with more than this part of the history is large. Such a collection
+/// loses its changes first if the same objects change again and again.
+const LARGE_DIVISOR: u64 = 8;
 /// A collection with more changed objects than this is not taken for a loop.
 const MAX_LOOP_OBJECTS: usize = 256;
 /// Changes that are further apart do not add up to a loop.
@@ -202,22 +203,38 @@ impl Inventory {
         }
     }
 
+    /// Returns the fewest large namespaces that together exceed the share, if there are such.
+    fn dominant_namespaces(&self, class: Class) -> Vec<&str> {
+        let total = self.bytes[class as usize];
+        let mut sizes = BTreeMap::<&str, u64>::new();
+        for (collection, own) in &self.collections[class as usize] {
+            *sizes.entry(&collection.namespace).or_default() += own.bytes;
+        }
+        sizes.retain(|_, bytes| *bytes > total / LARGE_DIVISOR);
+        let mut large = Vec::from_iter(sizes);
+        large.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        let (mut dominant, mut sum) = (Vec::new(), 0);
+        for (namespace, bytes) in large {
+            dominant.push(namespace);
+            sum += bytes;
+            if sum > total / NAMESPACE_SHARE_DIVISOR {
+                return dominant;
+            }
+        }
+        Vec::new()
+    }
+
     /// Returns the collections that exceed their share, or whose namespace does.
     fn over_share(&self, class: Class) -> impl Iterator<Item = (&Collection, &OwnSegments)> {
-        let collections = &self.collections[class as usize];
-        let total = self.bytes[class as usize];
-        let mut namespaces = BTreeMap::<&str, u64>::new();
-        for (collection, own) in collections {
-            *namespaces.entry(&collection.namespace).or_default() += own.bytes;
-        }
-        collections.iter().filter(move |(collection, own)| {
-            namespaces[collection.namespace.as_str()] > total / NAMESPACE_SHARE_DIVISOR
-                || self.is_large_loop(class, own)
+        let dominant = self.dominant_namespaces(class);
+        let collections = self.collections[class as usize].iter();
+        collections.filter(move |(collection, own)| {
+            dominant.contains(&collection.namespace.as_str()) || self.is_large_loop(class, own)
         })
     }
 
     fn is_large_loop(&self, class: Class, own: &OwnSegments) -> bool {
-        own.repeats.is_loop() && own.bytes > self.bytes[class as usize] / LOOP_SHARE_DIVISOR
+        own.repeats.is_loop() && own.bytes > self.bytes[class as usize] / LARGE_DIVISOR
     }
 
     /// Returns the collection that must lose its oldest changes before any whole batch is dropped.
@@ -364,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_namespace_with_half_of_the_history_loses_changes_early() {
+    fn single_namespace_loses_changes_early_only_beyond_half_of_the_history() {
         let collection = Collection {
             namespace: "a".into(),
             ..Collection::default()
@@ -416,7 +433,8 @@ mod tests {
 
     #[test]
     fn loops_in_several_namespaces_lose_their_changes_early_and_bulk_changes_do_not() {
-        let collections = ["a", "b", "c"].map(|namespace| (namespace, "secrets"));
+        let namespaces = "a b a b c d e f g h i j".split(' ');
+        let collections = Vec::from_iter(namespaces.map(|namespace| (namespace, "secrets")));
         let evicts = |name| {
             inventory_of(&collections, name)
                 .next_to_evict(&SETTINGS)
@@ -424,6 +442,18 @@ mod tests {
         };
         assert!(evicts(|_| 1));
         assert!(!evicts(|revision| revision));
+    }
+
+    #[test]
+    fn several_large_namespaces_lose_their_changes_before_a_small_one() {
+        for count in 2..=6 {
+            let large = ["a", "b", "c", "d", "e", "f"][..count].iter().cycle();
+            let mut collections = vec![("small", "secrets")];
+            collections.extend(large.take(89).map(|namespace| (*namespace, "secrets")));
+            let inventory = inventory_of(&collections, |revision| revision);
+            let (_, first) = inventory.next_to_evict(&SETTINGS).unwrap();
+            assert_ne!(first.namespace, "small", "{count}");
+        }
     }
 
     #[test]

@@ -309,18 +309,18 @@ impl Capacity {
         } else if is_oversized {
             let needed = self.needed_bytes(prefix) >> 20;
             format!("{name} need at least {needed} MiB, and do not fit")
-        } else if free == 0 {
+        } else if free > 0 && self.is_within_share(owner, owned, share) {
+            return Ok(());
+        } else if free >> 20 == 0 {
             let limit = limits.write_bytes >> 20;
             format!("the cluster's objects take all of the {limit} MiB that there are for them")
-        } else if !self.is_within_share(owner, owned, share) {
+        } else {
             let owner = match namespace {
                 "" => name.to_owned(),
                 _ => format!("the objects in namespace {namespace}"),
             };
             let [owned, free] = [owned, free].map(|bytes| bytes >> 20);
             format!("{owner} take {owned} MiB, and the last {free} MiB are kept for others")
-        } else {
-            return Ok(());
         };
         let message = format!("the server's memory is used up: {cause}; {REMEDY}");
         Err(Status::new(Code::NoSpace, message))
@@ -417,6 +417,15 @@ mod tests {
         let two_namespaces = [(WIDGETS, "a", 76), (WIDGETS, "b", 19)];
         assert_eq!(accepts(&two_namespaces), [false, false, true]);
         assert_eq!(accepts(&[(WIDGETS, "c", 101)]), [false, false, true]);
+    }
+
+    #[test]
+    fn small_namespace_is_not_blamed_when_the_memory_is_nearly_used_up() {
+        let mut capacity = capacity_with(&[(WIDGETS, "a", 97), (WIDGETS, "b", 2)]);
+        let free = capacity.free_bytes(Share::Normal);
+        capacity.reserved_bytes += free - 1_000;
+        let refusal = capacity.check_write(PODS, "b", Share::Normal).unwrap_err();
+        assert!(refusal.message.contains("take all of the"), "{refusal:?}");
     }
 
     #[test]
