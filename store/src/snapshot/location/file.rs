@@ -1,10 +1,11 @@
 //! Stores snapshots as local files. A file gets its final name only when it is complete and
 //! fsynced.
 
-use std::io::{BufWriter, Write as _};
+use std::io::{BufWriter, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::snapshot::name::is_snapshot_name;
 use crate::snapshot::{SnapshotError, io_error};
 use crate::wal::disk::sync_dir;
 
@@ -19,22 +20,30 @@ pub(in crate::snapshot) struct PartialFile {
 impl PartialFile {
     pub(in crate::snapshot) fn create(final_path: &Path) -> Result<Self, SnapshotError> {
         let mut temp_name = final_path.file_name().unwrap_or_default().to_owned();
+        // Servers that share a directory choose the same name in the same second, and on a network
+        // file system they may not see each other's locks. Such a name is never tried again.
+        let must_be_new = temp_name.to_str().is_some_and(is_snapshot_name);
         temp_name.push(".part");
         let temp_path = final_path.with_file_name(temp_name);
+        let in_use = || {
+            SnapshotError::Refused(format!(
+                "{} is being written by another process; if none runs, delete it",
+                temp_path.display()
+            ))
+        };
         let file = std::fs::File::options()
             .create(true)
+            .create_new(must_be_new)
             .truncate(false)
             .write(true)
             .mode(0o600)
             .open(&temp_path)
-            .map_err(io_error("create", &temp_path))?;
+            .map_err(|error| match error.kind() {
+                ErrorKind::AlreadyExists => in_use(),
+                _ => io_error("create", &temp_path)(error),
+            })?;
         // Two processes that save to the same file would interleave their data.
-        file.try_lock().map_err(|_| {
-            SnapshotError::Refused(format!(
-                "{} is being written by another process",
-                temp_path.display()
-            ))
-        })?;
+        file.try_lock().map_err(|_| in_use())?;
         file.set_len(0).map_err(io_error("truncate", &temp_path))?;
         Ok(Self {
             final_path: final_path.to_owned(),

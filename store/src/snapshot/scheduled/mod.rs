@@ -44,6 +44,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(6);
 /// The pause before a refused ping is repeated.
 const PING_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The time in which all servers leave the old change log for that of a new snapshot.
+const LOG_SWITCH_DELAY: Duration = Duration::from_secs(8);
 /// After a verification, the server pauses at least this many times as long as it took.
 const VERIFY_PAUSE_FACTOR: u32 = 20;
 
@@ -67,6 +69,8 @@ pub struct Backups {
     shipper: Option<Shipper>,
     state: Mutex<State>,
     snapshot_requested: Notify,
+    /// Notified when a backup that has failed verification is no longer the newest.
+    replaced: Notify,
 }
 
 #[derive(Default)]
@@ -101,6 +105,7 @@ impl Backups {
             options,
             state: Mutex::default(),
             snapshot_requested: Notify::new(),
+            replaced: Notify::new(),
         }
     }
 
@@ -179,7 +184,7 @@ impl Backups {
         loop {
             let started = env.now_mono();
             let mut outcome = snapshots.reconcile().await;
-            self.state().newest.clone_from(&snapshots.newest);
+            self.set_newest(snapshots.newest.clone());
             // Servers that share a location should not all find a snapshot due at the same time.
             let jitter = u32::try_from(env.random_u64() % 500).unwrap_or(0);
             let mut pause = check_interval * (500 + jitter) / 1_000;
@@ -208,6 +213,15 @@ impl Backups {
                 () = env.sleep(pause) => {}
             }
         }
+    }
+
+    fn set_newest(&self, newest: Option<Newest>) {
+        let mut state = self.state();
+        let [old, new] = [&state.newest, &newest].map(|it| it.as_ref().map(|it| &it.name));
+        if old != new && state.verify_failure.is_some() {
+            self.replaced.notify_one();
+        }
+        state.newest = newest;
     }
 
     async fn ping(&self) -> Result<(), SnapshotError> {
@@ -248,7 +262,11 @@ impl Backups {
         let mut attempts = VerifyAttempts::default();
         let mut pause = RETRY_INTERVAL;
         loop {
-            self.store.env.sleep(pause).await;
+            tokio::select! {
+                biased;
+                () = self.replaced.notified() => self.store.env.sleep(LOG_SWITCH_DELAY).await,
+                () = self.store.env.sleep(pause) => {}
+            }
             pause = match self.verifiable_snapshot() {
                 Some(anchor) => self.verify(&anchor, &mut attempts).await,
                 None => RETRY_INTERVAL,

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kontiki_base::env::WallMs;
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{PutReq, RangeReq};
@@ -388,6 +389,15 @@ async fn outage_is_not_reported_as_a_backup_that_does_not_restore() {
     std::fs::rename(&away, &dir).unwrap();
     std::fs::write(dir.join(&name), "damaged").unwrap();
     assert_eq!(verify_twice().await, Some(FailureKind::Verification));
+
+    // The report must not outlast the damage by a whole interval.
+    let is_verified_again = || backups.replaced.notified().now_or_never().is_some();
+    backups.set_newest(snapshots.newest.clone());
+    assert!(!is_verified_again());
+    snapshots.is_requested = true;
+    Box::pin(snapshots.reconcile()).await.unwrap();
+    backups.set_newest(snapshots.newest.clone());
+    assert!(is_verified_again());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -504,4 +514,19 @@ async fn full_location_is_reported_by_a_member_that_writes_nothing() {
     let backups = Backups::new(member.service.clone(), location, options);
     backups.check_space().await;
     assert_eq!(backups.status().failure.unwrap().kind, FailureKind::Saving);
+}
+
+/// The other server's lock is not visible on some network file systems.
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_that_another_server_is_writing_is_left_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(dir.path(), "one").await;
+    let name = snapshot_name(WallMs(1_000)).unwrap();
+    let partial = dir.path().join(format!("{name}.part"));
+    std::fs::write(&partial, "the other server's data").unwrap();
+    let file = cluster.catalog.dir.join(&name);
+    let saved = save(&cluster.member.service, None, &file, std::future::pending()).await;
+    let error = saved.unwrap_err().to_string();
+    assert!(error.contains("by another process"), "{error}");
+    assert_eq!(std::fs::read(partial).unwrap(), b"the other server's data");
 }
