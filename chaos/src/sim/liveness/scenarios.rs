@@ -77,6 +77,8 @@ scenarios! {
     7 Stores: hub_asks_each_member_whose_disk_hangs_once,
     3 Stores: slow_members_do_not_split_the_vote_after_a_failed_election,
     3 Stores: successor_whose_disk_hangs_is_not_waited_for,
+    3 Stores: member_that_only_hears_of_the_leader_reports_none,
+    5 Stores: leader_whose_disk_hangs_finds_a_member_that_it_cannot_call,
 }
 
 fn ensure(is_met: bool, check: &'static str, what: impl Into<String>) -> Checked {
@@ -672,4 +674,33 @@ async fn successor_whose_disk_hangs_is_not_waited_for(testbed: &mut Testbed) -> 
     let has_begun = testbed.leader.1 > term;
     ensure(has_begun, "liveness-progress", "no transfer has begun")?;
     ensure_shorter(outage, 2_500)
+}
+
+async fn member_that_only_hears_of_the_leader_reports_none(testbed: &mut Testbed) -> Checked {
+    let old = testbed.leader.0;
+    let mut conditions = Conditions::healthy(3);
+    for other in [(old + 1) % 3, (old + 2) % 3] {
+        conditions.set_link(old, other, LinkFault::Cut);
+    }
+    settle(testbed, conditions, false).await?;
+    // The follower's refusal of a heartbeat names the new leader.
+    let mut conditions = Conditions::healthy(3);
+    conditions.set_link(old, testbed.leader.0, LinkFault::Cut);
+    settle(testbed, conditions, false).await?;
+    let member = testbed.cluster.member(old);
+    let has_leader = member.is_none_or(|it| it.service().raft_status().leader.is_some());
+    let what = format!("n{old} reports a leader from which it has never heard");
+    ensure(!has_leader, "liveness-clients", what)
+}
+
+async fn leader_whose_disk_hangs_finds_a_member_that_it_cannot_call(
+    testbed: &mut Testbed,
+) -> Checked {
+    let [leader, hub, a, b, off] = roles(testbed);
+    let mut conditions = Conditions::healthy(5);
+    power_off(&mut conditions, off);
+    conditions.set_link(a, b, LinkFault::Cut);
+    conditions.set_link(leader, hub, LinkFault::Cut);
+    conditions.machines[leader].fsync = None;
+    ensure_shorter(settle(testbed, conditions, false).await?, 11_000)
 }

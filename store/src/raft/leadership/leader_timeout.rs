@@ -7,16 +7,26 @@
 
 use std::sync::Arc;
 
+use kontiki_base::mutant;
+
 use crate::raft::inner::Inner;
 
 pub(crate) async fn run(inner: Arc<Inner>) {
     let timeout = inner.timings.leader_timeout();
+    let mut known_since = (None, inner.now());
     while !inner.is_stopped() {
         let term = inner.leader().map(|leader| leader.term.get());
-        let renewal = term.and_then(|term| inner.lease.last_renewal(term));
+        if term != known_since.0 {
+            known_since = (term, inner.now());
+        }
         // The only voter cannot lose its quorum, however long its process is paused.
-        let renewal = renewal.filter(|_| !inner.is_sole_voter());
-        let silence = renewal.map(|renewal| inner.now().since(renewal.at));
+        let heard_at = term.filter(|_| !inner.is_sole_voter()).and_then(|term| {
+            let renewed_at = inner.lease.last_renewal(term).map(|renewal| renewal.at);
+            // A member can also learn of a leader from another member's refusal.
+            // Mutant M161: a member keeps reporting a leader from which it has never heard.
+            mutant!("M161", renewed_at.or(Some(known_since.1)), renewed_at)
+        });
+        let silence = heard_at.map(|at| inner.now().since(at));
         let remaining = timeout.saturating_sub(silence.unwrap_or_default());
         if term.is_some() {
             inner.set_lost_leader_term(term.filter(|_| remaining.is_zero()));

@@ -145,11 +145,11 @@ async fn watch_symptoms(inner: &Inner) {
             continue;
         };
         let is_new_leader = now.since(followed_at) < CATCH_UP_TIMEOUT;
-        let mut successor = find_better_member(inner, symptom, is_new_leader).await;
+        let mut successor = find_better_member(inner, &mut detector, symptom, is_new_leader).await;
         // This symptom holds up no write, so there is time to rule out an outdated measurement.
         if successor.is_some() && symptom == Symptom::SlowDisk {
             inner.env.sleep(survey::MEASUREMENT_AGE.0).await;
-            successor = find_better_member(inner, symptom, is_new_leader).await;
+            successor = find_better_member(inner, &mut detector, symptom, is_new_leader).await;
         }
         // The symptom may have ended before the others measured their disks. But the stalls on a lossy
         // link end and begin all the time, so a second survey decides.
@@ -160,7 +160,7 @@ async fn watch_symptoms(inner: &Inner) {
                 && meter.sample().latency() <= meter.slow_threshold();
             // Mutant M134: a leader keeps a quorum that needs a lossy link.
             successor = match mutant!("M134", may_be_link, false) {
-                true => find_better_member(inner, symptom, is_new_leader).await,
+                true => find_better_member(inner, &mut detector, symptom, is_new_leader).await,
                 false => None,
             };
         }
@@ -189,6 +189,7 @@ async fn find_slow_view(inner: &Inner, membership: &Membership) -> Option<View> 
 /// Returns a member that would be a clearly better leader, and the reason to give way to it.
 async fn find_better_member(
     inner: &Inner,
+    detector: &mut Detector,
     symptom: Symptom,
     is_new_leader: bool,
 ) -> Option<(MemberId, HandOver)> {
@@ -205,8 +206,14 @@ async fn find_better_member(
     // Commits also stall under overload, and while a follower gets a snapshot.
     let own = find_slow_view(inner, membership).await?;
     let own_latency = write_latency(membership, me, &own, Assume::Best);
+    // A silent member makes the view take over a second, in which a disk can stall the commits.
+    let status = inner.status.borrow().clone();
+    let has_worsened = symptom == Symptom::StalledDisk
+        && detector.symptom(inner, &status) == Some(Symptom::StalledCommits);
+    // Mutant M162: a leader whose disk hangs needs a second survey for members that it cannot call.
+    let has_stalled = symptom == Symptom::StalledCommits || mutant!("M162", has_worsened, false);
     // Mutant M131: a leader whose quorum cannot commit keeps leading.
-    let has_stalled = mutant!("M131", symptom == Symptom::StalledCommits, false);
+    let has_stalled = mutant!("M131", has_stalled, false);
     let has_slow_disk = inner.fsync_meter.sample().latency() > slow;
     let can_commit = survey::quorum_latency(membership, &own, Assume::Worst).is_some();
     let best = |views: &Views| {
