@@ -13,12 +13,13 @@ use super::layout::{BatchIndex, Class, Collection, Horizon, name_hash};
 const SEGMENT_OVERHEAD_BYTES: u64 = 512;
 /// The most batches that one transaction deletes.
 const MAX_DROPPED_BATCHES: usize = 32;
-/// While the history is full, large namespaces that together have more than this part of it lose
-/// their changes first. It also bounds the deletion that an undo can then restore.
+/// While the history is full, a namespace with more than this part of it loses its changes first.
 const NAMESPACE_SHARE_DIVISOR: u64 = 2;
 /// A namespace or a collection with more than this part of the history is large. Such a collection
 /// loses its changes first if the same objects change again and again.
 const LARGE_DIVISOR: u64 = 8;
+/// Large namespaces lose their changes first if they leave less than this part to the others.
+const SMALL_NAMESPACES_DIVISOR: u64 = 4;
 /// A collection with more changed objects than this is not taken for a loop.
 const MAX_LOOP_OBJECTS: usize = 256;
 /// Changes that are further apart do not add up to a loop.
@@ -203,25 +204,22 @@ impl Inventory {
         }
     }
 
-    /// Returns the fewest large namespaces that together exceed the share, if there are such.
+    /// Returns the namespaces that exceed their share, alone or together.
     fn dominant_namespaces(&self, class: Class) -> Vec<&str> {
         let total = self.bytes[class as usize];
         let mut sizes = BTreeMap::<&str, u64>::new();
         for (collection, own) in &self.collections[class as usize] {
             *sizes.entry(&collection.namespace).or_default() += own.bytes;
         }
-        sizes.retain(|_, bytes| *bytes > total / LARGE_DIVISOR);
-        let mut large = Vec::from_iter(sizes);
-        large.sort_by_key(|(_, bytes)| Reverse(*bytes));
-        let (mut dominant, mut sum) = (Vec::new(), 0);
-        for (namespace, bytes) in large {
-            dominant.push(namespace);
-            sum += bytes;
-            if sum > total / NAMESPACE_SHARE_DIVISOR {
-                return dominant;
-            }
+        let larger_than = |divisor: u64| sizes.iter().filter(move |(_, n)| **n > total / divisor);
+        if let Some((namespace, _)) = larger_than(NAMESPACE_SHARE_DIVISOR).next() {
+            return vec![*namespace];
         }
-        Vec::new()
+        let large_bytes: u64 = larger_than(LARGE_DIVISOR).map(|(_, n)| n).sum();
+        if large_bytes <= total - total / SMALL_NAMESPACES_DIVISOR {
+            return Vec::new();
+        }
+        larger_than(LARGE_DIVISOR).map(|(name, _)| *name).collect()
     }
 
     /// Returns the collections that exceed their share, or whose namespace does.
@@ -453,6 +451,19 @@ mod tests {
             let inventory = inventory_of(&collections, |revision| revision);
             let (_, first) = inventory.next_to_evict(&SETTINGS).unwrap();
             assert_ne!(first.namespace, "small", "{count}");
+        }
+    }
+
+    #[test]
+    fn flood_does_not_push_out_the_deletion_of_another_namespace() {
+        for flood in [30, 45, 60] {
+            let mut collections = Vec::from_iter((0..72 - flood).map(|n| n.to_string()));
+            collections.resize(90 - flood, "deleted".into());
+            collections.resize(90, "flood".into());
+            let collections = Vec::from_iter(collections.iter().map(|it| (&**it, "secrets")));
+            let first = inventory_of(&collections, |revision| revision).next_to_evict(&SETTINGS);
+            let first = first.map(|(_, it)| it.namespace);
+            assert_eq!(first.as_deref(), (flood == 60).then_some("flood"));
         }
     }
 
