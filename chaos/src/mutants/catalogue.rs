@@ -238,7 +238,7 @@ catalogue! {
     "M158" "store/src/raft/leadership/nomination.rs" "the hub asks a member whose disk hangs again and again", "a disk that hangs" => "liveness-progress";
     "M159" "store/src/raft/leadership/campaign.rs" "two members campaign on pre-votes from before their surveys", "slow disks and a silent member" => "liveness-needless-election" | "liveness-progress";
     "M160" "store/src/raft/leadership/campaign.rs" "the members wait for a successor whose disk hangs", "a disk that hangs" => "liveness-progress";
-    "M161" "store/src/raft/leadership/leader_timeout.rs" "a member keeps reporting a leader from which it has never heard", "a broken link to the new leader" => "liveness-clients";
+    "M161" "store/src/raft/leadership/leader_timeout.rs" "a member keeps reporting a leader from which it does not hear", "a broken link to the new leader" => "liveness-clients";
     "M162" "store/src/raft/leadership/slow_leader.rs" "a leader whose disk hangs needs a second survey for members that it cannot call", "a disk that hangs" => "liveness-progress";
 }
 

@@ -673,7 +673,15 @@ async fn successor_whose_disk_hangs_is_not_waited_for(testbed: &mut Testbed) -> 
     let outage = settle(testbed, conditions, false).await?;
     let has_begun = testbed.leader.1 > term;
     ensure(has_begun, "liveness-progress", "no transfer has begun")?;
-    ensure_shorter(outage, 2_500)
+    ensure_shorter(outage, 2_500)?;
+    ensure_no_leader(testbed, successor)
+}
+
+fn ensure_no_leader(testbed: &Testbed, member: usize) -> Checked {
+    let what = format!("n{member} reports a leader from which it does not hear");
+    let member = testbed.cluster.member(member);
+    let has_none = member.is_some_and(|it| it.service().raft_status().leader.is_none());
+    ensure(has_none, "liveness-clients", what)
 }
 
 async fn member_that_only_hears_of_the_leader_reports_none(testbed: &mut Testbed) -> Checked {
@@ -687,10 +695,7 @@ async fn member_that_only_hears_of_the_leader_reports_none(testbed: &mut Testbed
     let mut conditions = Conditions::healthy(3);
     conditions.set_link(old, testbed.leader.0, LinkFault::Cut);
     settle(testbed, conditions, false).await?;
-    let member = testbed.cluster.member(old);
-    let has_leader = member.is_none_or(|it| it.service().raft_status().leader.is_some());
-    let what = format!("n{old} reports a leader from which it has never heard");
-    ensure(!has_leader, "liveness-clients", what)
+    ensure_no_leader(testbed, old)
 }
 
 async fn leader_whose_disk_hangs_finds_a_member_that_it_cannot_call(

@@ -6,35 +6,38 @@
 //! term, so that the next leader is reported immediately.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use kontiki_base::ids::MemberId;
 use kontiki_base::mutant;
 
 use crate::raft::inner::Inner;
 
 pub(crate) async fn run(inner: Arc<Inner>) {
-    let timeout = inner.timings.leader_timeout();
-    let mut known_since = (None, inner.now());
     while !inner.is_stopped() {
-        let term = inner.leader().map(|leader| leader.term.get());
-        if term != known_since.0 {
-            known_since = (term, inner.now());
+        let mut pause = inner.timings.leader_timeout();
+        if let Some(leader) = inner.leader() {
+            let term = leader.term.get();
+            pause = remaining_lease(&inner, leader.id, term);
+            inner.set_lost_leader_term(pause.is_zero().then_some(term));
         }
-        // The only voter cannot lose its quorum, however long its process is paused.
-        let heard_at = term.filter(|_| !inner.is_sole_voter()).and_then(|term| {
-            let renewed_at = inner.lease.last_renewal(term).map(|renewal| renewal.at);
-            // A member can also learn of a leader from another member's refusal.
-            // Mutant M161: a member keeps reporting a leader from which it has never heard.
-            mutant!("M161", renewed_at.or(Some(known_since.1)), renewed_at)
-        });
-        let silence = heard_at.map(|at| inner.now().since(at));
-        let remaining = timeout.saturating_sub(silence.unwrap_or_default());
-        if term.is_some() {
-            inner.set_lost_leader_term(term.filter(|_| remaining.is_zero()));
+        if pause.is_zero() {
+            pause = inner.timings.heartbeat;
         }
-        let pause = match remaining.is_zero() {
-            true => inner.timings.heartbeat,
-            false => remaining,
-        };
         inner.env.sleep(pause).await;
+    }
+}
+
+fn remaining_lease(inner: &Inner, leader: MemberId, term: u64) -> Duration {
+    let timeout = inner.timings.leader_timeout();
+    match inner.lease.last_renewal(term) {
+        // The only voter cannot lose its quorum, however long its process is paused.
+        _ if inner.is_sole_voter() => timeout,
+        Some(last) if last.term == term => timeout.saturating_sub(inner.now().since(last.at)),
+        // This member has just won.
+        None if leader == inner.id => timeout,
+        // Raft knows this leader from another member's refusal, or is still saving a later term.
+        // Mutant M161: a member keeps reporting a leader from which it does not hear.
+        _ => mutant!("M161", Duration::ZERO, timeout),
     }
 }

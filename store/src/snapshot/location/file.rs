@@ -1,6 +1,7 @@
 //! Stores snapshots as local files. A file gets its final name only when it is complete and
 //! fsynced.
 
+use std::fs::TryLockError;
 use std::io::{BufWriter, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -42,8 +43,11 @@ impl PartialFile {
                 ErrorKind::AlreadyExists => in_use(),
                 _ => io_error("create", &temp_path)(error),
             })?;
-        // Two processes that save to the same file would interleave their data.
-        file.try_lock().map_err(|_| in_use())?;
+        // Two processes that save to the same file would interleave their data. Some network file
+        // systems have no locks.
+        if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+            return Err(in_use());
+        }
         file.set_len(0).map_err(io_error("truncate", &temp_path))?;
         Ok(Self {
             final_path: final_path.to_owned(),

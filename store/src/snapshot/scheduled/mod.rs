@@ -309,6 +309,9 @@ impl Backups {
         }
         let failure = Failure::new(FailureKind::Verification, error);
         self.record(|state| &mut state.verify_failure, Some(failure));
+        if self.verifiable_snapshot().is_some_and(|it| it != anchor) {
+            self.replaced.notify_one();
+        }
         min_pause.max(RETRY_INTERVAL).min(self.options.interval)
     }
 
