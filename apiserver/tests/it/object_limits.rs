@@ -29,9 +29,13 @@ const LARGE_OBJECTS: usize = 20;
 
 /// Runs `test` while the server enforces [`LIMITS`].
 async fn with_limits(server: &Server, test: impl Future<Output = ()>) {
+    enforcing(server, LIMITS, test).await;
+}
+
+async fn enforcing(server: &Server, limits: ObjectLimits, test: impl Future<Output = ()>) {
     let enforce = async {
         loop {
-            server.handle.set_object_limits(LIMITS);
+            server.handle.set_object_limits(limits);
             kontiki_wait::pace(std::time::Duration::from_millis(20)).await;
         }
     };
@@ -108,7 +112,13 @@ async fn objects_that_nobody_has_listed_fill_only_the_share_of_their_namespace()
         let containers = json!([{"name": "c", "image": "i", "args": ["v".repeat(bytes)]}]);
         json!({"metadata": {"name": name}, "template": {"spec": {"containers": containers}}})
     };
-    with_limits(&server, async {
+    // With less than 1 MiB left, a refusal names no namespace.
+    let limits = ObjectLimits {
+        write_bytes: 8 * MIB,
+        cache_bytes: 10 * MIB,
+        ..LIMITS
+    };
+    enforcing(&server, limits, async {
         let mut created = 0;
         let refusal = loop {
             let large = object(&format!("o{created}"), 300_000);
@@ -116,7 +126,7 @@ async fn objects_that_nobody_has_listed_fill_only_the_share_of_their_namespace()
                 (201, _) => created += 1,
                 refusal => break refusal,
             }
-            assert!(created * 300_000 < LIMITS.write_bytes);
+            assert!(created * 300_000 < limits.write_bytes);
             let is_counted = || server.handle.memory_usage().unloaded_bytes > created * 300_000;
             until("the object is counted", is_counted).await;
         };

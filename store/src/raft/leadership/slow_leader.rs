@@ -211,9 +211,9 @@ async fn find_better_member(
     let has_worsened = symptom == Symptom::StalledDisk
         && detector.symptom(inner, &status) == Some(Symptom::StalledCommits);
     // Mutant M162: a leader whose disk hangs needs a second survey for members that it cannot call.
-    let has_stalled = symptom == Symptom::StalledCommits || mutant!("M162", has_worsened, false);
+    let is_stalled = symptom == Symptom::StalledCommits || mutant!("M162", has_worsened, false);
     // Mutant M131: a leader whose quorum cannot commit keeps leading.
-    let has_stalled = mutant!("M131", has_stalled, false);
+    let has_stalled = mutant!("M131", is_stalled, false);
     let has_slow_disk = inner.fsync_meter.sample().latency() > slow;
     let can_commit = survey::quorum_latency(membership, &own, Assume::Worst).is_some();
     let best = |views: &Views| {
