@@ -28,8 +28,8 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const LARGE_OBJECTS: usize = 20;
 
 /// Runs `test` while the server enforces [`LIMITS`].
-async fn with_limits(server: &Server, test: impl Future<Output = ()>) {
-    enforcing(server, LIMITS, test).await;
+fn with_limits(server: &Server, test: impl Future<Output = ()>) -> impl Future<Output = ()> {
+    enforcing(server, LIMITS, test)
 }
 
 async fn enforcing(server: &Server, limits: ObjectLimits, test: impl Future<Output = ()>) {
